@@ -19,23 +19,23 @@ receives or sends requests."""
 class Alarm(msgspec.Struct, frozen=True, kw_only=True):
     """A problem in the cluster that needs an operator's attention.
 
-    `severity`: clients are affected `now`, something has `failed`, or it will fail `soon`. `what`:
-    the summary. `cause`: the id of the alarm that caused this one. `who`: the impact. `line`: the
-    suggested command. `told`: the alarm's lines in `mill status`, empty if another alarm's line
-    covers it. `part`: distinguishes alarms of the same kind and subject. `headline`: the effect on
-    users in a few words, if the first clause of `what` does not give it.
+    `severity`: clients are affected `now`, something has `failed`, or it will fail `soon`.
+    `cause`: the id of the alarm that caused this one. `command`: the suggested command.
+    `status_lines`: the alarm's lines in `mill status`, empty if another alarm's line covers it.
+    `part`: distinguishes alarms of the same kind and subject. `headline`: the effect on users in a
+    few words, if the first clause of `summary` does not give it.
     """
 
     kind: AlarmKind
     subject: str
     severity: Severity
-    what: str
-    told: tuple[str, ...]
+    summary: str
+    status_lines: tuple[str, ...]
     since_ms: int = 0
     cause: str = ""
-    who: str = ""
+    impact: str = ""
     hint: str = ""
-    line: str = ""
+    command: str = ""
     part: str = ""
     headline: str = ""
     scope: FaultScope = ""
@@ -71,13 +71,13 @@ def make_alarm(
     kind: AlarmKind,
     subject: str,
     severity: Severity,
-    what: str,
+    summary: str,
     *,
     since_ms: int = 0,
     cause: str = "",
-    who: str = "",
+    impact: str = "",
     hint: str = "",
-    line: str = "",
+    command: str = "",
     headline: str = "",
     scope: FaultScope = "",
     failed_ms: int | None = None,
@@ -87,13 +87,13 @@ def make_alarm(
         kind=kind,
         subject=subject,
         severity=severity,
-        what=what,
-        told=(what,),
+        summary=summary,
+        status_lines=(summary,),
         since_ms=since_ms,
         cause=cause,
-        who=who,
+        impact=impact,
         hint=hint,
-        line=line,
+        command=command,
         headline=headline,
         scope=scope,
         failed_ms=failed_ms,

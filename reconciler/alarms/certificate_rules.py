@@ -37,10 +37,10 @@ def evaluate_certificate_alarms(
                     kind=AlarmKind.CERTIFICATE,
                     subject=site.name,
                     severity="now" if is_expired else "soon",
-                    what=lines[0],
-                    told=lines,
-                    who=f"clients of {format_name_list(list(site.hosts))}",
-                    line=f"mill certificates renew {site.hosts[0]}"
+                    summary=lines[0],
+                    status_lines=lines,
+                    impact=f"clients of {format_name_list(list(site.hosts))}",
+                    command=f"mill certificates renew {site.hosts[0]}"
                     if site.is_acme
                     else "mill routes",
                     headline=_describe_certificate_problem(site.hosts, is_rejected=is_expired),
@@ -50,8 +50,8 @@ def evaluate_certificate_alarms(
             kind=AlarmKind.LOGIN,
             subject="routes",
             severity="failed",
-            what=observed.login_errors[0],
-            told=observed.login_errors,
+            summary=observed.login_errors[0],
+            status_lines=observed.login_errors,
             hint="set the secret again, with one USER:PASSWORD per line",
         )
     problems = list_certificate_problems(state, now_ms)
@@ -63,7 +63,7 @@ def evaluate_certificate_alarms(
             "authority",
             "soon",
             acme_error,
-            line="mill certificates",
+            command="mill certificates",
             headline="certificates cannot be issued or renewed",
             since_ms=state.certificates[ACME_SERVER_ENTRY].failed_ms,
         )
@@ -77,17 +77,17 @@ def evaluate_certificate_alarms(
         yield Alarm(
             kind=AlarmKind.CERTIFICATE,
             subject=host,
-            what=f"{text}; {acme_error}" if acme_error and not record.error else text,
+            summary=f"{text}; {acme_error}" if acme_error and not record.error else text,
             since_ms=record.failed_ms,
             severity="now" if is_expired else "soon" if record.pair else "failed",
-            told=(text,)
+            status_lines=(text,)
             if index < MAX_LISTED_HOSTS
             else (overflow_line,)
             if index == MAX_LISTED_HOSTS
             else (),
             cause="certificate:authority" if acme_error else "",
-            who=f"clients of {host}",
-            line=f"mill certificates renew {host}",
+            impact=f"clients of {host}",
+            command=f"mill certificates renew {host}",
             headline=_describe_certificate_problem(
                 (host,), is_rejected=is_expired or record.pair is None
             ),

@@ -58,11 +58,11 @@ def find_deploy_outage(
         kind=AlarmKind.SERVICE,
         subject=spec.name,
         severity="now",
-        what=summary,
-        told=(f"{summary}; {hint}: {command}",),
+        summary=summary,
+        status_lines=(f"{summary}; {hint}: {command}",),
         since_ms=since_ms,
         hint=hint,
-        line=command,
+        command=command,
     )
 
 

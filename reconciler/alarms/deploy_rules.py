@@ -62,9 +62,9 @@ def evaluate_rollback_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
                     "failed",
                     text,
                     since_ms=deploy.started_ms,
-                    who="; ".join(filter(None, (exceptions, *list_lasting_effects(deploy)))),
+                    impact="; ".join(filter(None, (exceptions, *list_lasting_effects(deploy)))),
                     hint=_add_recovery_options(state, deploy, "fix the cause and deploy again"),
-                    line=f"mill deploy-show {deploy.id}",
+                    command=f"mill deploy-show {deploy.id}",
                 )
             elif not changed_names & superseded and _is_recent_rollback(deploy, now_ms):
                 reason = deploy.failure.reason if deploy.failure else "it did not become healthy"
@@ -75,11 +75,11 @@ def evaluate_rollback_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
                     "failed",
                     f"{deploy.id} was rolled back: {reason}",
                     since_ms=deploy.ended_ms,
-                    who=_describe_impact(state, deploy),
+                    impact=_describe_impact(state, deploy),
                     hint=_add_recovery_options(
                         state, deploy, add_dependency_advice(f"fix the cause and {step}", deploy)
                     ),
-                    line=f"mill deploy-show {deploy.id}",
+                    command=f"mill deploy-show {deploy.id}",
                 )
             if deploy.is_finished and deploy.outcome != "cancelled" and not is_roll_forward(deploy):
                 superseded |= changed_names
@@ -130,13 +130,13 @@ def evaluate_interrupted_watch_alarms(
                 deploy.id,
                 "failed" if deploy.pending_revert else "soon",
                 f"the watch of {subject} was {describe_interruption(watch)}",
-                who=f"{format_name_list(waiting)} cannot deploy it until a watch passes"
+                impact=f"{format_name_list(waiting)} cannot deploy it until a watch passes"
                 if waiting
                 else "a failure is no longer rolled back automatically",
                 hint="deploy a fix; if the cause was elsewhere, a restart begins a new watch"
                 if deploy.pending_revert
                 else "check that this version works; a restart begins a new watch",
-                line=f"mill restart {' '.join(services)}",
+                command=f"mill restart {' '.join(services)}",
                 headline=f"the watch of {format_name_list(list(services))} was interrupted",
             )
 

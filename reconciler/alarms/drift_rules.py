@@ -29,5 +29,5 @@ def evaluate_drift_alarm(state: State) -> Iterator[Alarm]:
         f"settings differ from the applied cluster file: {format_name_list(names)}",
         hint="copy the change into the file and apply it, or undo it with: mill cluster apply "
         "--overwrite",
-        line="mill cluster export",
+        command="mill cluster export",
     )

@@ -312,7 +312,7 @@ class ReceiverTracker(msgspec.Struct):
         """Give a group's first alarm its worst severity, and name a cause that is not sent."""
         first = replace(group[0], severity=_find_worst_severity(group))
         if first.cause:
-            guess = f"it may follow from: {find_root_cause(first, self._alarms).what}"
+            guess = f"it may follow from: {find_root_cause(first, self._alarms).summary}"
             first = replace(first, hint="; ".join(filter(None, (first.hint, guess))))
         return RootCauseAlarmGroup(first, tuple(group[1:]))
 
@@ -329,7 +329,7 @@ class ReceiverTracker(msgspec.Struct):
             to=self.receiver,
             alarm=origin.id,
             severity=severity,
-            what=sanitize_to_single_line(origin.what),
+            what=sanitize_to_single_line(origin.summary),
             at_ms=self._now_ms,
             since_ms=origin.since_ms or self._now_ms,
             times=times,

@@ -54,7 +54,7 @@ def evaluate_expiry_alarms(
             "authority",
             "soon" if now_ms < expires_ms else "now",
             f"the cluster's certificate authority {_describe_expiry(expires_ms, now_ms)}",
-            who="nodes and clients can then no longer connect to the nodes",
+            impact="nodes and clients can then no longer connect to the nodes",
             hint="it cannot be renewed: restore a backup into a new cluster before then",
         )
 
@@ -70,9 +70,9 @@ def _signing_key_alarms(source: str, signers: str, now_ms: int) -> Iterator[Alar
                 source,
                 "soon",
                 f"the signing key {key} of source {source} {_describe_expiry(expires_ms, now_ms)}",
-                who="commits that it signs are then refused",
+                impact="commits that it signs are then refused",
                 hint="extend or replace the key, and pass the keys again",
-                line=f"mill git set {source} --require-signed KEYFILE",
+                command=f"mill git set {source} --require-signed KEYFILE",
             )
             yield replace(alarm, part=key)
 
@@ -89,9 +89,9 @@ def _node_certificate_alarms(
             f"{node}: its own certificate {_describe_expiry(expires_ms, now_ms)}, and has not been "
             "renewed",
             cause="expiry:authority" if expires_ms >= _authority_expiry_ms(state) - DAY_MS else "",
-            who="the other nodes then reject it",
+            impact="the other nodes then reject it",
             hint="read the reason on that node",
-            line="journalctl --grep renewal_failed -u mill",
+            command="journalctl --grep renewal_failed -u mill",
         )
 
 
@@ -104,10 +104,10 @@ def evaluate_clock_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
             "failed",
             f"the clock is {format_approximate_duration((state.time_ms - now_ms) / 1000)} behind "
             f"the cluster's newest record, of {format_rfc3339(state.time_ms)[:19]}Z",
-            who="scheduled backups do not run",
+            impact="scheduled backups do not run",
             hint="if the clock is right, the records are corrected within an hour, provided that "
             "all nodes are upgraded; if not, set it",
-            line="timedatectl set-ntp true",
+            command="timedatectl set-ntp true",
         )
         yield replace(alarm, part="clock")
 
@@ -131,9 +131,9 @@ def _token_alarm(token: Token, now_ms: int) -> Alarm:
         token.id,
         "soon" if now_ms < token.expires_ms else "failed",
         f"token {name} is in use and {_describe_expiry(token.expires_ms, now_ms)}",
-        who="its requests are refused from then on",
+        impact="its requests are refused from then on",
         hint=f"give its user a new token, then run mill token revoke {token.id}",
-        line=_format_replacement_command(token),
+        command=_format_replacement_command(token),
     )
 
 

@@ -29,7 +29,7 @@ def evaluate_hotfix_alarms(state: State, source: Source) -> Iterator[Alarm]:
             continue  # a rollback has restored it, and the alarm of the hold has the advice
         step = find_next_step_for_hotfix(source, hotfixes)
         yield make_alarm(
-            AlarmKind.HOTFIX, name, "soon", step.situation, hint=step.advice, line=step.command
+            AlarmKind.HOTFIX, name, "soon", step.situation, hint=step.advice, command=step.command
         )
 
 
@@ -61,10 +61,10 @@ def describe_undone_hotfixes(state: State, source: Source, deploy: Deploy) -> Al
         subject=source.name,
         part=deploy.id,
         severity="soon",
-        what=f"{source.name}: {what}",
-        told=(f"source {source.name}: {what}",),
+        summary=f"{source.name}: {what}",
+        status_lines=(f"source {source.name}: {what}",),
         since_ms=deploy.ended_ms,
-        who=who,
+        impact=who,
         hint=f"if the bug is back, commit the fix, or run: mill git rollback {source.name}",
-        line=f"mill deploy-show {deploy.id}",
+        command=f"mill deploy-show {deploy.id}",
     )

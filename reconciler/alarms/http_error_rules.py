@@ -48,10 +48,10 @@ def evaluate_http_error_alarms(
                 cause=next(
                     (down[other] for other in (name, *spec.depends_on) if other in down), ""
                 ),
-                who=f"clients of {format_name_list(hosts)}",
+                impact=f"clients of {format_name_list(hosts)}",
                 hint=_advise(state, name, episode, (samples or {}).get(name) == 0),
                 failed_ms=None if samples is None else samples.get(name, 0),
-                line=f"mill logs {name}",
+                command=f"mill logs {name}",
                 headline=f"{name} is failing {share} of its requests",
             )
 

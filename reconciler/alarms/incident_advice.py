@@ -31,7 +31,7 @@ def add_incident_advice(
 ) -> Alarm:
     """Return the alarm with the facts and the commands that a person needs first."""
     if alarm.kind in (AlarmKind.DEPLOY, AlarmKind.SOURCE):
-        return _prepend_hint(alarm, suggest_longer_deadline(alarm.what))
+        return _prepend_hint(alarm, suggest_longer_deadline(alarm.summary))
     is_about_service = alarm.kind in (AlarmKind.SERVICE, AlarmKind.ERRORS)
     spec = state.live_spec(alarm.subject) if is_about_service else None
     if spec is None:
@@ -51,14 +51,14 @@ def _prepend_hint(alarm: Alarm, hint: str) -> Alarm:
 
 def _say_if_serving(state: State, traffic: ServiceTraffic, alarm: Alarm, now_ms: int) -> Alarm:
     """Replace "is down" if there is evidence that the service serves."""
-    detail = alarm.what.removeprefix(f"{alarm.subject} is down")
-    if detail == alarm.what:
+    detail = alarm.summary.removeprefix(f"{alarm.subject} is down")
+    if detail == alarm.summary:
         return alarm
     replicas = list_replicas(state, alarm.subject)
     sign = find_sign_of_life(replicas, traffic, alarm.since_ms - POLL_INTERVAL_MS, now_ms)
     if sign is None:
         return alarm
-    return replace(alarm, what=f"{alarm.subject} {_HEADLINES[sign]}{detail}", is_serving=True)
+    return replace(alarm, summary=f"{alarm.subject} {_HEADLINES[sign]}{detail}", is_serving=True)
 
 
 def _describe_load(state: State, spec: ServiceSpec, traffic: ServiceTraffic, alarm: Alarm) -> Alarm:
@@ -74,7 +74,7 @@ def _describe_load(state: State, spec: ServiceSpec, traffic: ServiceTraffic, ala
     onset_ms = max(onset_ms, min(traffic.since_ms + CURRENT_RATE_MS, alarm.since_ms))
     current = traffic.compute_rate(traffic.until_ms - CURRENT_RATE_MS, traffic.until_ms)
     earlier = traffic.compute_rate(onset_ms - EARLIER_RATE_MS, onset_ms)
-    what = alarm.what
+    what = alarm.summary
     advice = []
     if current is not None:
         before = "the earlier rate is unknown" if earlier is None else f"{earlier:.1f} before"
@@ -84,7 +84,11 @@ def _describe_load(state: State, spec: ServiceSpec, traffic: ServiceTraffic, ala
         count = min(2 * spec.replicas, MAX_REPLICAS)
         advice.append(f"if the traffic has grown, run: mill scale {spec.name}={count}")
         alarm = _prepend_hint(alarm, advice[-1])
-    return replace(alarm, what=what, told=("; ".join((alarm.told[0], *advice)), *alarm.told[1:]))
+    return replace(
+        alarm,
+        summary=what,
+        status_lines=("; ".join((alarm.status_lines[0], *advice)), *alarm.status_lines[1:]),
+    )
 
 
 def _name_migration(state: State, alarm: Alarm) -> Alarm:
@@ -100,7 +104,7 @@ def _name_migration(state: State, alarm: Alarm) -> Alarm:
                     f"the migration {run.name} is running, and may hold a database lock; to end "
                     f"it, run: mill cancel {deploy.id}"
                 )
-                return replace(_prepend_hint(alarm, hint), told=(*alarm.told, hint))
+                return replace(_prepend_hint(alarm, hint), status_lines=(*alarm.status_lines, hint))
     return alarm
 
 
@@ -110,8 +114,8 @@ def _name_failing_replica(state: State, traffic: ServiceTraffic, alarm: Alarm) -
     if outlier is None or alarm.cause:
         return alarm
     alloc, count, total = outlier
-    what = f"{alarm.what}; {alloc} on {nodes[alloc]} has {count / total:.0%} of the errors"
-    alarm = replace(alarm, what=what, told=(what,), line=f"mill logs {alloc}")
+    what = f"{alarm.summary}; {alloc} on {nodes[alloc]} has {count / total:.0%} of the errors"
+    alarm = replace(alarm, summary=what, status_lines=(what,), command=f"mill logs {alloc}")
     if alarm.failed_ms == 0:
         return alarm  # its hint says that the service is recovering
     # The other replicas run the same version, so a rollback is no cure.

@@ -30,8 +30,8 @@ def evaluate_internal_alarms(failures: Iterable[tuple[str, FailureReport]]) -> I
             subject=subject.replace(" ", "-"),
             part=kind.replace(" ", "-"),
             severity="failed",
-            what=summary,
-            told=(summary,),
+            summary=summary,
+            status_lines=(summary,),
             since_ms=min(failure.since_ms for _, failure in group),
             headline=headline,
             hint=f"{_describe_remedy(kind)}. The log of {nodes or 'the leader'} has the "

@@ -37,7 +37,7 @@ def find_last_change_before_each_alarm(
         if alarm.since_ms
         and not (alarm.cause or alarm.suspect)
         and alarm.severity != "soon"
-        and SHUTDOWN_REASON not in alarm.what
+        and SHUTDOWN_REASON not in alarm.summary
         and not get_alarm_traits(alarm.kind).names_change
     ][:MAX_ANNOTATED_ALARMS]
     changes = list_cluster_changes(state) if causes else []

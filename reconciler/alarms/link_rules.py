@@ -26,7 +26,9 @@ def evaluate_link_alarms(state: State, observed: AlarmEvaluationInputs) -> Itera
             if health.lag is None or name not in state.nodes:
                 continue
             port = state.nodes[name].log.rpartition(":")[2]
-            causes = (alarm.id for alarm in closed if alarm.subject == name and port in alarm.what)
+            causes = (
+                alarm.id for alarm in closed if alarm.subject == name and port in alarm.summary
+            )
             cause = f"{AlarmKind.LOG}:{name}" if health.log_error else next(causes, "")
             has_other_node = any(n.is_schedulable and n.name != name for n in state.nodes.values())
             can_drain = health.lag.is_log and has_other_node and not state.nodes[name].draining
@@ -39,7 +41,7 @@ def evaluate_link_alarms(state: State, observed: AlarmEvaluationInputs) -> Itera
                 since_ms=health.lag.since_ms,
                 cause=cause if health.lag.is_log else "",
                 scope="traffic",
-                line=f"mill drain {name}" if can_drain else "",
+                command=f"mill drain {name}" if can_drain else "",
                 hint=f"check that TCP {port} is open between {name} and the other nodes, and that "
                 f"its disk responds{DRAIN_HINT * can_drain}"
                 if health.lag.is_log
@@ -115,10 +117,10 @@ def _link_alarm(
         part=part,
         scope=scope,
         severity="failed",
-        what=summary,
-        told=(f"{summary}; lower the MTU of these machines: {line}" if line else summary,),
+        summary=summary,
+        status_lines=(f"{summary}; lower the MTU of these machines: {line}" if line else summary,),
         hint=hint,
-        line=line,
+        command=line,
     )
 
 

@@ -52,8 +52,8 @@ def evaluate_export_reports(
             subject=spec.name,
             part="lost",
             severity="failed",
-            what=summary,
-            told=(summary,),
+            summary=summary,
+            status_lines=(summary,),
             since_ms=min(loss.since_ms for loss in losses.values()),
             hint="check the receiver's limits and availability; this alarm ends an hour after the "
             "last loss",

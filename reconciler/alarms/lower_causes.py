@@ -65,7 +65,7 @@ def link_to_lower_causes(
         suspect = ""
         root = find_root_cause(alarm, by_id)
         if root.subject != alarm.subject or root.is_planned:
-            memory.suspects[alarm.id] = root.what
+            memory.suspects[alarm.id] = root.summary
         if alarm.cause and alarm.kind in (AlarmKind.ERRORS, AlarmKind.DEPLOY):
             hint = "fix its cause first"  # The usual hint blames the release.
         elif not alarm.cause and not alarm.is_planned and alarm.kind in _WORKLOAD_KINDS:
@@ -94,12 +94,12 @@ def _choose_cause(
         is_apart = alarm.severity != "soon" and root.subject != alarm.subject
         if is_outage or not is_apart or memory.join_incident(alarm, root):
             return cause.id
-        memory.suspects[alarm.id] = root.what
+        memory.suspects[alarm.id] = root.summary
     return ""
 
 
 def _names_node(alarm: Alarm, node: str) -> bool:
-    return re.search(rf"(?<![\w-]){re.escape(node)}(?![\w-])", alarm.what) is not None
+    return re.search(rf"(?<![\w-]){re.escape(node)}(?![\w-])", alarm.summary) is not None
 
 
 class _CauseFinder:
@@ -166,14 +166,14 @@ class _CauseFinder:
             yield from self._iter_workload_causes(alarm.kind, subject, source)
             if alarm.kind in _REQUEST_KINDS:
                 yield from (fault.id for fault in self._faults if fault.scope == "traffic")
-        elif alarm.kind == AlarmKind.LOG and reports_full_disk(alarm.what):
+        elif alarm.kind == AlarmKind.LOG and reports_full_disk(alarm.summary):
             yield self._full.get((subject, names.HOLDS_RAFT_LOG), "")
         elif alarm.kind == AlarmKind.VOLUME and subject in state.volumes:
             yield self._find_full_volume(subject)
         elif self._full:
             deploy = find_failed_deploy(state, alarm)
             failure = deploy and deploy.failure
-            if any(map(reports_full_disk, (alarm.what, *(failure.logs if failure else ())))):
+            if any(map(reports_full_disk, (alarm.summary, *(failure.logs if failure else ())))):
                 yield from self._iter_full_disks_for(alarm, failure.node if failure else "")
         if alarm.severity != "soon":
             yield from self._iter_operation_causes(alarm)

@@ -71,8 +71,8 @@ def evaluate_machine_alarms(state: State, observed: AlarmEvaluationInputs) -> It
                     subject=name,
                     severity="failed",
                     scope="node",
-                    what=lines[0],
-                    told=lines,
+                    summary=lines[0],
+                    status_lines=lines,
                 )
             yield from (
                 _host_check_alarm(name, fault)
@@ -102,7 +102,7 @@ def evaluate_machine_alarms(state: State, observed: AlarmEvaluationInputs) -> It
             receiver,
             "failed",
             f"cannot send alarm notifications to {receiver}: {reason}",
-            line=f"mill alarms test {receiver.partition(' ')[0]}",
+            command=f"mill alarms test {receiver.partition(' ')[0]}",
         )
     for text in version_skew_warnings(state):
         yield make_alarm(AlarmKind.VERSIONS, state.cluster, "soon", text)
@@ -122,7 +122,7 @@ def evaluate_machine_alarms(state: State, observed: AlarmEvaluationInputs) -> It
             "soon",
             "container traffic between nodes is not encrypted: encryption starts a day after the "
             "last node was upgraded, or start it now with: mill encrypt",
-            line="mill encrypt",
+            command="mill encrypt",
         )
 
 
@@ -133,8 +133,8 @@ def _suspect_alarm(name: str, reason: str) -> Alarm:
         subject=name,
         part="suspect",
         severity="soon",
-        what=summary,
-        told=(summary,),
+        summary=summary,
+        status_lines=(summary,),
         cause=f"{AlarmKind.DISK}:{name}" if reports_full_disk(reason) else "",
         hint=f"another node did that work; check the disk, containerd and network of {name}",
     )
@@ -165,9 +165,9 @@ def _host_check_alarm(name: str, fault: MachineFault) -> Alarm:
         part=fault.name,
         scope=_SCOPES_BY_CHECK.get(fault.name.partition("-")[0], "node"),
         severity="failed",
-        what=summary,
-        told=(f"{summary}: {fault.line}" if fault.line else summary,),
-        line=fault.line,
+        summary=summary,
+        status_lines=(f"{summary}: {fault.line}" if fault.line else summary,),
+        command=fault.line,
     )
 
 
@@ -278,10 +278,10 @@ def _node_down_alarm(
         subject=name,
         severity="failed",
         since_ms=node.since_ms,
-        what=f"{name} is down{detail}",
-        told=(f"{name} is down since {format_rfc3339(node.since_ms)}{detail}",),
+        summary=f"{name} is down{detail}",
+        status_lines=(f"{name} is down since {format_rfc3339(node.since_ms)}{detail}",),
         hint=hint,
-        line="" if witnesses else f"mill remove {name}",
+        command="" if witnesses else f"mill remove {name}",
         affects=frozenset(
             alloc.service
             for alloc in state.allocations.values()

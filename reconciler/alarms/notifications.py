@@ -95,10 +95,10 @@ def _summarize_group(group: RootCauseAlarmGroup, max_chars: int) -> str:
     two may be unrelated.
     """
     root = group.root
-    summary = sanitize_to_single_line(root.what, max_chars)
+    summary = sanitize_to_single_line(root.summary, max_chars)
     failures = [item for item in group.symptoms if get_alarm_traits(item.kind).has_workload_subject]
     if failures and root.scope and root.kind != AlarmKind.NODE:
-        return f"{sanitize_to_single_line(failures[0].what, 100)}; also {summary}"
+        return f"{sanitize_to_single_line(failures[0].summary, 100)}; also {summary}"
     return summary
 
 
@@ -162,18 +162,18 @@ def _format_minute(time_ms: int) -> str:
 
 def _format_alarm_group(group: RootCauseAlarmGroup) -> list[str]:
     root = group.root
-    lines = [sanitize_to_single_line(root.what)]
+    lines = [sanitize_to_single_line(root.summary)]
     if root.since_ms:
         lines[0] += f" (since {_format_minute(root.since_ms)})"
-    if root.who:
-        lines.append(f"impact: {sanitize_to_single_line(root.who)}")
+    if root.impact:
+        lines.append(f"impact: {sanitize_to_single_line(root.impact)}")
     for symptom in group.symptoms[:MAX_SYMPTOMS]:
-        lines.append(f"effect: {sanitize_to_single_line(symptom.what)}")
+        lines.append(f"effect: {sanitize_to_single_line(symptom.summary)}")
     if len(group.symptoms) > MAX_SYMPTOMS:
         lines.append(f"and {len(group.symptoms) - MAX_SYMPTOMS} more effects")
     if group.last_change:
         lines.append(f"last change: {sanitize_to_single_line(group.last_change)}")
-    if advice := [sanitize_to_single_line(text) for text in (root.hint, root.line) if text]:
+    if advice := [sanitize_to_single_line(text) for text in (root.hint, root.command) if text]:
         lines.append(f"fix: {'; command: '.join(advice)}")
     return lines
 
@@ -191,10 +191,10 @@ def build_webhook_payload(message: AlarmNotification) -> dict[str, object]:
             "status": "firing",
             "level": WEBHOOK_LEVELS[alarm.severity],
             "since": format_rfc3339(alarm.since_ms) if alarm.since_ms else None,
-            "what": sanitize_to_single_line(alarm.what),
-            "who": sanitize_to_single_line(alarm.who),
+            "what": sanitize_to_single_line(alarm.summary),
+            "who": sanitize_to_single_line(alarm.impact),
             "hint": sanitize_to_single_line(alarm.hint),
-            "line": sanitize_to_single_line(alarm.line),
+            "line": sanitize_to_single_line(alarm.command),
         }
 
     severities: set[str] = {cause.root.severity for cause in message.began} or {

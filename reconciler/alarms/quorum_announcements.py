@@ -48,8 +48,9 @@ def list_quorum_announcements(
             "failed",
             f"the cluster had no quorum for {duration}, and has one again",
             since_ms=start_ms,
-            who="meanwhile no replica was replaced, no task started, and no failure was reported",
+            impact="meanwhile no replica was replaced, no task started, and no failure "
+            "was reported",
             hint=f"find out why {restarted} stopped" if restarted else "check the nodes' network",
-            line="mill nodes",
+            command="mill nodes",
         )
         yield RollbackAnnouncement(f"term-{term}", replace(alarm, part="lost"), is_automatic=False)

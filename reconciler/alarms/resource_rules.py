@@ -123,10 +123,10 @@ def _make_alarm(
         subject=node,
         part=part,
         severity=severity,
-        what=summary,
-        told=(summary,),
+        summary=summary,
+        status_lines=(summary,),
         hint=advice.hint,
-        line=advice.line,
+        command=advice.line,
         scope=scope,
     )
 

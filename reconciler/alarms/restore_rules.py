@@ -34,7 +34,7 @@ def evaluate_rival_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
                 "failed",
                 f"{headline}: both may run the same tasks and services; turn one of them off",
                 since_ms=rival.since_ms,
-                who="tasks may run twice, and writes may go to two copies of the data",
+                impact="tasks may run twice, and writes may go to two copies of the data",
                 hint=f"this alarm ends a day after the last backup of {rival.name}, which was at "
                 f"{format_rfc3339(rival.backup_ms)[:19]}Z",
                 headline=headline,
@@ -56,9 +56,9 @@ def evaluate_restore_alarms(state: State) -> Iterator[Alarm]:
         else f"the restore of {restore.cluster} is not finished: {paused} until you run: "
         "mill restore --finish",
         since_ms=restore.loaded_ms,
-        who="nobody is notified of failures",
+        impact="nobody is notified of failures",
         hint="it finishes by itself; repeat the command to follow it"
         if restore.is_rebuild
         else "finish it if this cluster replaces the original, but not on a test copy",
-        line="" if restore.is_rebuild else "mill restore --finish",
+        command="" if restore.is_rebuild else "mill restore --finish",
     )

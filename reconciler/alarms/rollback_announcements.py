@@ -154,13 +154,13 @@ def describe_rollback(state: State, source: Source, deploy: Deploy, now_ms: int)
         kind=kind,
         subject=subject,
         severity=severity,
-        what=f"{name}: {what}",
-        told=(f"source {name}: {what}",),
+        summary=f"{name}: {what}",
+        status_lines=(f"source {name}: {what}",),
         # A user's rollback is announced only once it has finished.
         since_ms=deploy.started_ms if failed else deploy.ended_ms or now_ms,
-        who=who,
+        impact=who,
         hint=hint,
-        line=line,
+        command=line,
     )
 
 

@@ -22,12 +22,12 @@ def evaluate_maintenance_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
                 kind=AlarmKind.MAINTENANCE,
                 subject=name,
                 severity="soon",
-                what=describe_maintenance_mode(name, mode),
-                told=(),  # `mill status` names the mode from its start
+                summary=describe_maintenance_mode(name, mode),
+                status_lines=(),  # `mill status` names the mode from its start
                 since_ms=mode.at_ms,
-                who=f"visitors of {name} get the maintenance page",
+                impact=f"visitors of {name} get the maintenance page",
                 hint="if the work is done, turn maintenance mode off",
-                line=f"mill maintenance off {name}",
+                command=f"mill maintenance off {name}",
                 headline=f"{name} is still in maintenance mode",
             )
 
@@ -49,10 +49,10 @@ def evaluate_closed_route_alarms(observed: AlarmEvaluationInputs) -> Iterator[Al
             subject=route.service,
             part=name,
             severity="now",
-            what=summary,
-            told=(summary,),
-            who=f"clients of {name}",
+            summary=summary,
+            status_lines=(summary,),
+            impact=f"clients of {name}",
             hint="change that setting of the route and deploy again, or roll back",
-            line="mill routes",
+            command="mill routes",
             headline=f"a route of {route.service} is closed",
         )

@@ -120,13 +120,13 @@ def _link_causes(all_alarms: Sequence[Alarm]) -> tuple[Alarm, ...]:
     }
     for alarm in list(linked.values()):
         root = find_root_cause(alarm, linked)
-        if alarm.kind == AlarmKind.LAG and alarm.line and not root.line:
+        if alarm.kind == AlarmKind.LAG and alarm.command and not root.command:
             # Copy the advice to the root cause, because a symptom's advice is not shown.
-            root = replace(root, hint=root.hint + DRAIN_HINT, line=alarm.line)
+            root = replace(root, hint=root.hint + DRAIN_HINT, command=alarm.command)
         if root.id != alarm.id:  # A root cause is as severe as its worst symptom.
             worst = min(root.severity, alarm.severity, key=SEVERITY_RANK.__getitem__)
             own = root.own_severity or root.severity
             linked[root.id] = replace(
-                root, severity=worst, own_severity=own, who=root.who or alarm.who
+                root, severity=worst, own_severity=own, impact=root.impact or alarm.impact
             )
     return tuple(linked.values())

@@ -95,7 +95,7 @@ def evaluate_service_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
                     "soon",
                     step.situation,
                     hint=step.advice,
-                    line=step.command,
+                    command=step.command,
                 )
             if spec is None:
                 continue
@@ -120,7 +120,7 @@ def evaluate_service_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
                     f"{name} reached its limit of processes and threads",
                     since_ms=history.process_limit_ms,
                     failed_ms=history.last_limit_ms,
-                    line=f"mill logs {history.process_limit_alloc}",
+                    command=f"mill logs {history.process_limit_alloc}",
                     hint="look for leaked threads or processes; `init = true` reaps zombies",
                 )
                 if now_ms - history.last_limit_ms <= INCIDENT_WINDOW_MS:
@@ -135,12 +135,12 @@ def evaluate_service_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
                     failed_ms=history.restarted_ms,
                     cause=cause,
                     hint=advise_on_service_left_down(state, name) or _describe_healing(spec, live),
-                    line=f"mill logs {history.alloc} --previous",
+                    command=f"mill logs {history.alloc} --previous",
                 )
                 cause = f"restarts:{name}"
             if desired and (outage := find_deploy_outage(state, spec, allocs, now_ms)):
                 yield msgspec.structs.replace(
-                    outage, who=_describe_outage_impact(name, spec, state)
+                    outage, impact=_describe_outage_impact(name, spec, state)
                 )
                 continue
             available = healthy + sum(
@@ -215,7 +215,7 @@ def _oom_alarm(name: str, spec: ServiceSpec, history: _FailureHistory) -> Alarm:
         f"{victim} was killed: {machine}{OUT_OF_MEMORY}",
         since_ms=history.oom_killed_ms,
         failed_ms=history.last_oom_ms,
-        line=f"mill logs {history.oom_survivor}"
+        command=f"mill logs {history.oom_survivor}"
         if history.oom_survivor
         else f"mill logs {history.alloc} --previous",
         hint=_oom_hint(spec, history.full_node),
@@ -379,8 +379,8 @@ def _missing_replicas_alarm(
         kind=AlarmKind.SERVICE,
         subject=name,
         severity="failed" if healthy else "now",
-        what=f"{summary}: {detail}" if detail else summary,
-        told=(count_line, waiting_line) if waiting_line else (count_line,),
+        summary=f"{summary}: {detail}" if detail else summary,
+        status_lines=(count_line, waiting_line) if waiting_line else (count_line,),
         since_ms=since_ms,
         healthy_ms=max((alloc.healthy_ms for alloc in allocs), default=0),
         is_crashing=any(
@@ -390,9 +390,9 @@ def _missing_replicas_alarm(
         ),
         is_planned=is_planned,
         cause=cause,
-        who="" if healthy else _describe_outage_impact(name, spec, state),
+        impact="" if healthy else _describe_outage_impact(name, spec, state),
         hint=hint,
-        line="" if reason else f"mill logs {name}",
+        command="" if reason else f"mill logs {name}",
     )
 
 
@@ -541,6 +541,6 @@ def evaluate_secret_alarms(state: State) -> Iterator[Alarm]:
     for texts in groups.values():
         lines = merge_warnings(texts.values(), texts)
         for name, text in texts.items():
-            alarm = make_alarm(AlarmKind.SECRET, name, "soon", text, line=f"mill restart {name}")
-            yield msgspec.structs.replace(alarm, told=lines)
+            alarm = make_alarm(AlarmKind.SECRET, name, "soon", text, command=f"mill restart {name}")
+            yield msgspec.structs.replace(alarm, status_lines=lines)
             lines = ()

@@ -82,7 +82,7 @@ def _find_source_alarm(state: State, source: Source, now_ms: int) -> Alarm | Non
             "failed" if find_undone_hold(state, source) else "soon",
             step.situation,
             since_ms=source.hold.at_ms,
-            line=step.command,
+            command=step.command,
             hint=step.advice,
         )
     if (
@@ -95,7 +95,7 @@ def _find_source_alarm(state: State, source: Source, now_ms: int) -> Alarm | Non
     if (revert := _find_revert_of_head(state, source)) and (
         alarm := describe_rollback(state, source, revert, now_ms)
     ):
-        return replace(alarm, line=step.command, hint=step.advice) if step else alarm
+        return replace(alarm, command=step.command, hint=step.advice) if step else alarm
     since_ms = None if source.is_suspended else _problem_since_ms(state, source, now_ms)
     if since_ms is None:
         return None
@@ -117,12 +117,12 @@ def _find_source_alarm(state: State, source: Source, now_ms: int) -> Alarm | Non
         severity="failed",
         since_ms=since_ms,
         is_unreachable=is_unreachable,
-        what=f"{summary}: {reason}",
-        told=(f"{summary} since {format_rfc3339(since_ms)}: {reason}",),
+        summary=f"{summary}: {reason}",
+        status_lines=(f"{summary} since {format_rfc3339(since_ms)}: {reason}",),
         failed_ms=0 if source.status == "deploying" else None,
-        who=describe_impact_of_failure(state, source),
+        impact=describe_impact_of_failure(state, source),
         headline=f"new commits of {name} are not being deployed",
-        line=step.command if step else _suggest_command(state, source),
+        command=step.command if step else _suggest_command(state, source),
         hint=add_retry_notice_to_hint(state, source, hint),
     )
 
@@ -167,8 +167,8 @@ def _forge_alarms(state: State, source: Source, now_ms: int) -> Iterator[Alarm]:
             "failed",
             f"source {source.name} is gated: {detail}",
             since_ms=verdict.forge_error_since_ms,
-            who=describe_impact_of_failure(state, source),
-            line=f"mill git show {source.name}",
+            impact=describe_impact_of_failure(state, source),
+            command=f"mill git show {source.name}",
             hint="check the forge and the source's forge token; to deploy without checks, run: "
             f"mill git sync {source.name} --now",
         )
@@ -188,11 +188,11 @@ def _approval_alarms(state: State, source: Source) -> Iterator[Alarm]:
         part=commit,
         severity="soon",
         since_ms=source.since_ms,
-        what=f"{commit} is waiting for approval to deploy to {source.name}"
+        summary=f"{commit} is waiting for approval to deploy to {source.name}"
         + (f": {verdict.subject}" if verdict.subject else ""),
-        told=(),  # the source's own line says so
-        who=hotfixed and f"a hotfix of {hotfixed} is running; the plan says what happens to it",
-        line=f"mill plan --source {source.name} --commit {verdict.commit}",
+        status_lines=(),  # the source's own line says so
+        impact=hotfixed and f"a hotfix of {hotfixed} is running; the plan says what happens to it",
+        command=f"mill plan --source {source.name} --commit {verdict.commit}",
         hint=f"review the release, then {f'have {approvers} ' if approvers else ''}run: "
         + advise_release(source, f"mill git approve {source.name} --commit {commit}"),
     )

@@ -40,10 +40,10 @@ def _stalled_drain_alarms(state: State, cutoff_ms: int) -> Iterator[Alarm]:
                 subject=name,
                 part="drain",
                 severity="soon",
-                what=summary,
-                told=(summary,),
+                summary=summary,
+                status_lines=(summary,),
                 since_ms=node.since_ms,
-                line=f"mill drain {name}",
+                command=f"mill drain {name}",
                 hint=f"{remedy}, or cancel the drain with mill undrain {name}",
             )
 
@@ -68,7 +68,7 @@ def _stalled_deploy_alarms(state: State, cutoff_ms: int) -> Iterator[Alarm]:
                 "failed",
                 f"{deploy.id}{problem}",
                 since_ms=deploy.deadline_ms,
-                line=f"mill deploy-show {deploy.id}",
+                command=f"mill deploy-show {deploy.id}",
             )
 
 
@@ -93,8 +93,8 @@ def _stalled_run_alarms(state: State, cutoff_ms: int) -> Iterator[Alarm]:
                 subject=run.name,
                 part="stuck",
                 severity="failed",
-                what=summary,
-                told=(summary,),
+                summary=summary,
+                status_lines=(summary,),
                 since_ms=due_ms,
                 hint=f"run mill doctor on {run.node}",
             )

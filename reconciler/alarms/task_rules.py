@@ -37,12 +37,12 @@ def evaluate_task_alarms(state: State) -> Iterator[Alarm]:
                     severity="failed",
                     since_ms=failed.ended_ms,
                     failed_ms=failed.ended_ms,
-                    what=f"task {name} failed: {failed.reason}{node}",
-                    told=(
+                    summary=f"task {name} failed: {failed.reason}{node}",
+                    status_lines=(
                         f"task {name} failed at {format_rfc3339(failed.ended_ms)}: {failed.reason}",
                     ),
                     hint="check its logs, then run it again",
-                    line=f"mill logs {failed.id}",
+                    command=f"mill logs {failed.id}",
                 )
             elif suspect := _find_survived_oom(task, runs.get(name, [])):
                 spec = state.task_specs.get(suspect.spec_hash)
@@ -53,7 +53,7 @@ def evaluate_task_alarms(state: State) -> Iterator[Alarm]:
                     "failed",
                     f"task {name} {suspect.reason}",
                     since_ms=suspect.ended_ms,
-                    line=f"mill logs {suspect.id}",
+                    command=f"mill logs {suspect.id}",
                     hint=f"check its result, raise its `{task_limit}`, and run it again",
                 )
             if _has_missed_schedule(state, task, runs.get(name, [])):
@@ -66,7 +66,7 @@ def evaluate_task_alarms(state: State) -> Iterator[Alarm]:
                     since_ms=task.missed_ms,
                     failed_ms=task.missed_ms,
                     hint="run it manually if it is still needed",
-                    line=f"mill run {name}",
+                    command=f"mill run {name}",
                 )
 
 
@@ -89,11 +89,13 @@ def _unknown_run_alarms(state: State, runs: list[TaskRun]) -> Iterator[Alarm]:
                 part=run.id,
                 severity="failed",
                 since_ms=run.ended_ms,
-                what=summary,
-                told=(f"{summary}; if it may run again, give it up with: mill kill {run.id}",),
+                summary=summary,
+                status_lines=(
+                    f"{summary}; if it may run again, give it up with: mill kill {run.id}",
+                ),
                 hint=f"it may still be running, so the task waits until {run.node} reports. If "
                 "the machine is off and the task may run again, give up the run",
-                line=f"mill kill {run.id}",
+                command=f"mill kill {run.id}",
             )
 
 

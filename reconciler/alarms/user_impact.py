@@ -65,7 +65,7 @@ def _assess_group(state: State, environments: _Environments, group: Sequence[Ala
             headline = f"{format_name_list(down)} {verb} down"
         else:
             headline = _describe_alarm((services or in_production)[0])[0]
-        detail = root.what
+        detail = root.summary
     environment = "" if in_production else environments.of_alarm(root, deploy)
     priority = _PRIORITY_BY_SEVERITY[root.severity]
     if root.kind.traits.is_intentional:
@@ -91,11 +91,13 @@ def _describe_alarm(alarm: Alarm) -> tuple[str, str]:
     """Return the rule's headline or else the first clause of the text, and the rest of the text."""
     if alarm.headline:
         repeats_headline = alarm.kind == AlarmKind.ERRORS
-        return alarm.headline, alarm.what.partition(": ")[2] if repeats_headline else alarm.what
-    prefix = f"{alarm.subject}: " if alarm.what.startswith(f"{alarm.subject}: ") else ""
-    clause, *rest = re.split(r"[:;] ", alarm.what.removeprefix(prefix), maxsplit=1)
+        return alarm.headline, alarm.summary.partition(": ")[
+            2
+        ] if repeats_headline else alarm.summary
+    prefix = f"{alarm.subject}: " if alarm.summary.startswith(f"{alarm.subject}: ") else ""
+    clause, *rest = re.split(r"[:;] ", alarm.summary.removeprefix(prefix), maxsplit=1)
     if len(prefix + clause) > MAX_HEADLINE_CHARS:
-        return f"{alarm.subject} needs attention", alarm.what
+        return f"{alarm.subject} needs attention", alarm.summary
     return prefix + clause, "".join(rest)
 
 

@@ -45,9 +45,9 @@ def evaluate_backup_alarms(
             overdue.text,
             since_ms=overdue.since_ms,
             failed_ms=overdue.since_ms if overdue.failed else None,
-            who=overdue.impact,
+            impact=overdue.impact,
             headline=_describe_backup_problem(overdue),
-            line=command,
+            command=command,
         )
     for name, record in () if state.drill else sorted(state.volumes.items()):
         with contain("volume", name):
@@ -60,9 +60,9 @@ def evaluate_backup_alarms(
                     f"volume {name} may not be restorable: {failure}; "
                     + _advise_on_failed_test(state, name),
                     since_ms=last.at_ms,
-                    who=f"the data in {name}, if its disk fails",
+                    impact=f"the data in {name}, if its disk fails",
                     headline=f"a backup of volume {name} failed its test",
-                    line=f"mill volume verify {name}",
+                    command=f"mill volume verify {name}",
                 )
     images_without_backup = (
         backups.workloads_whose_image_has_no_backup(state)
@@ -76,7 +76,7 @@ def evaluate_backup_alarms(
             "soon",
             f"the images of {format_name_list(images_without_backup)} exist only in "
             f"this cluster and have no backup: {backups.NO_STORE_MESSAGE}; {backups.NO_STORE_HINT}",
-            who="these images are lost if all nodes are lost",
+            impact="these images are lost if all nodes are lost",
             headline="some images have no backup",
         )
 
@@ -134,9 +134,9 @@ def evaluate_volume_alarms(
                     kind=AlarmKind.VOLUME,
                     subject=name,
                     severity="soon",
-                    what=warnings[0],
-                    told=tuple(warnings),
-                    line=f"mill volume show {name}",
+                    summary=warnings[0],
+                    status_lines=tuple(warnings),
+                    command=f"mill volume show {name}",
                     headline=f"volume {name} {level}" if is_nearly_full else "",
                 )
 
@@ -166,10 +166,10 @@ def evaluate_held_volume_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
             subject=name,
             part="restore",
             severity="soon" if outcome.status == "empty" else "failed",
-            what=what,
-            told=(what + advice,),
+            summary=what,
+            status_lines=(what + advice,),
             since_ms=outcome.since_ms,
-            line=outcome.command,
+            command=outcome.command,
             headline=headline,
         )
 
@@ -207,6 +207,6 @@ def evaluate_ephemeral_data_alarms(
                     kind=AlarmKind.DATA,
                     subject=name,
                     severity="soon",
-                    what=warnings[0],
-                    told=warnings,
+                    summary=warnings[0],
+                    status_lines=warnings,
                 )

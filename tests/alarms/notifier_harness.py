@@ -23,13 +23,13 @@ FAST_TIMINGS = NotifierTimings(poll_interval_s=0.01, notify_delay_s=0.0, heartbe
 def sample_alarm(
     subject: str, severity: Severity = "failed", kind: str = "service", **fields: str
 ) -> Alarm:
-    what = fields.pop("what", f"{subject} is down")
+    what = fields.pop("summary", f"{subject} is down")
     return Alarm(
         kind=kind,
         subject=subject,
         severity=severity,
-        what=what,
-        told=(what,),
+        summary=what,
+        status_lines=(what,),
         since_ms=1_700_000_000_000,
         follows=frozenset(filter(None, [fields.get("cause")])),
         **fields,

@@ -42,7 +42,7 @@ def test_expired_certificate_names_the_reason_and_a_preview_raises_no_alarm() ->
     world.cluster.state = update(state, "services", "blog", owner="pr")
     assert world.run(60) == ["certificate:authority"]
     assert world.alarms.keys() == {"certificate:authority", "certificate:shop.example.com"}
-    assert "answered 503" in world.alarms["certificate:shop.example.com"].what
+    assert "answered 503" in world.alarms["certificate:shop.example.com"].summary
 
 
 def test_container_that_disappeared_points_to_a_reboot() -> None:
@@ -83,7 +83,7 @@ def test_failed_migration_is_announced_although_no_service_changes(
     ):
         cluster.submit(command)
     (item,) = list_rollback_announcements(cluster.state, "team", cluster.state.time_ms)
-    assert item.alarm.what == f"app: bbbbbbb was rolled back by {deploy}: migrate exited"
+    assert item.alarm.summary == f"app: bbbbbbb was rolled back by {deploy}: migrate exited"
 
 
 def test_source_that_stays_unreachable_is_announced_once() -> None:

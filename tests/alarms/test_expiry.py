@@ -69,11 +69,11 @@ def test_unused_short_lived_and_sign_in_tokens_expire_silently(fields: dict[str,
 def test_suggested_token_has_the_restrictions_of_the_old_one() -> None:
     token = replace(TOKEN, name="the pipeline", services=("web",), without=("exec", "secrets"))
     (alarm,) = list_expiry_alarms(State(tokens={"t-1": token}), 29)
-    assert alarm.line == (
+    assert alarm.command == (
         "mill token create --name 'the pipeline' --role deploy --service web --no-exec "
         "--no-secrets --expires 30d"
     )
-    create_token.make_context("create", shlex.split(alarm.line)[3:])
+    create_token.make_context("create", shlex.split(alarm.command)[3:])
 
 
 def test_unrenewed_node_certificate_and_old_authority_warn() -> None:
@@ -102,7 +102,7 @@ def test_ssh_signer_with_an_end_date_warns() -> None:
     state = State(sources={"prod": source})
     assert list_expiry_alarms(state, 10) == list_expiry_alarms(state, 31) == []
     (alarm,) = list_expiry_alarms(state, 20)
-    assert "ada@example.com of source prod" in alarm.what
+    assert "ada@example.com of source prod" in alarm.summary
 
 
 @pytest.mark.skipif(not shutil.which("gpg"), reason="needs gpg")

@@ -16,9 +16,9 @@ POLLS_PER_MINUTE = 6
 async def test_numbers_are_updated_once_the_errors_have_doubled() -> None:
     site = Site()
     await site.serve(good=3, bad=27, polls=3)
-    assert "81 of 90" in site.alarm.what
+    assert "81 of 90" in site.alarm.summary
     await site.serve(good=0, bad=30, polls=2 * POLLS_PER_MINUTE)
-    assert "81 of 90" not in site.alarm.what
+    assert "81 of 90" not in site.alarm.summary
 
 
 async def test_errors_without_watch_errors_raise_alarm_with_last_change() -> None:
@@ -27,8 +27,8 @@ async def test_errors_without_watch_errors_raise_alarm_with_last_change() -> Non
     await site.serve(good=30, bad=15, polls=3)
     alarm = site.alarm
     assert alarm is not None
-    assert alarm.what == "web is failing requests: 45 of 135 (33%) failed, mostly /pay"
-    assert (alarm.severity, alarm.who) == ("now", "clients of shop.example.com")
+    assert alarm.summary == "web is failing requests: 45 of 135 (33%) failed, mostly /pay"
+    assert (alarm.severity, alarm.impact) == ("now", "clients of shop.example.com")
     assert "web" in find_last_change_before_each_alarm(site.state, [alarm])[alarm.id].services
     await site.serve(good=45, polls=POLLS_PER_MINUTE + 1)
     assert site.alarm is None
@@ -93,7 +93,7 @@ async def test_hangs_on_a_quick_path_raise_an_alarm_until_it_responds(is_replace
     if is_replaced:
         site.deploy(image="web:2")
     await site.stall("/pay", 5, polls=3)
-    assert site.alarm.what.endswith("15 of 15 (100%) hung or failed, mostly /pay")
+    assert site.alarm.summary.endswith("15 of 15 (100%) hung or failed, mostly /pay")
     await site.stall("/pay", 5, polls=90 * POLLS_PER_MINUTE)
     assert site.alarm is not None
     await site.serve(good=10, polls=POLLS_PER_MINUTE + 1)

@@ -161,8 +161,12 @@ async def test_later_alarms_about_the_same_fault_send_nothing(shop: Shop) -> Non
     assert await shop.run(40) == ["log:node-2"]
     shop.reports["node-2"] = replace(READ_ONLY, runtime_error="failed", lag=NodeLag(True, 1))
     assert await shop.run(200) == []
-    assert "containers that have stopped" in shop.alarms["lag:node-2"].what
-    assert shop.alarms["lag:node-2"].line == shop.alarms["log:node-2"].line == "mill drain node-2"
+    assert "containers that have stopped" in shop.alarms["lag:node-2"].summary
+    assert (
+        shop.alarms["lag:node-2"].command
+        == shop.alarms["log:node-2"].command
+        == "mill drain node-2"
+    )
     shop.reports["node-2"] = ReportedNodeHealth(runtime_error="failed")
     assert await shop.run(50) == ["runtime:node-2"]
 

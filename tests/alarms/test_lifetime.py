@@ -75,7 +75,7 @@ def test_blocked_source_raises_alarm_after_grace_period(cluster: PlanningCluster
     observe_source(cluster, "waiting", "web does not fit")
     assert active_alarms(cluster, later_ms=BLOCKED_GRACE_MS - 1) == {}
     alarm = active_alarms(cluster, later_ms=BLOCKED_GRACE_MS)["source:app"]
-    assert alarm.what == "source app is waiting: web does not fit"
+    assert alarm.summary == "source app is waiting: web does not fit"
     observe_source(cluster, "synced")
     assert active_alarms(cluster, later_ms=DAY_MS) == {}
 
@@ -167,7 +167,7 @@ def test_git_revert_of_a_failed_migration_clears_its_alarm(cluster: PlanningClus
     fail_migration(cluster, DeployTrigger(kind="git", source="app", commit=BAD_COMMIT))
     observe_source(cluster, "failing", "rolled back")
     assert set(active_alarms(cluster)) == {"source:app"}
-    assert BAD_COMMIT[:7] in active_alarms(cluster)["source:app"].what
+    assert BAD_COMMIT[:7] in active_alarms(cluster)["source:app"].summary
     observe_source(cluster, "synced", head=REVERT_COMMIT)
     assert active_alarms(cluster) == {}
 
@@ -203,7 +203,7 @@ def test_run_that_failed_with_its_node_names_the_node(cluster: PlanningCluster) 
     cluster.submit(
         c.SetRunStatus(run=run, status="failed", was="pending", reason=UNOBSERVED_EXIT_REASON)
     )
-    assert cluster.state.runs[run].node in active_alarms(cluster)["task:job"].what
+    assert cluster.state.runs[run].node in active_alarms(cluster)["task:job"].summary
 
 
 def record_missed_schedule(cluster: PlanningCluster, reason: str) -> None:
@@ -240,7 +240,7 @@ def test_skipped_overlap_is_normal_but_a_stuck_run_is_not(cluster: PlanningClust
     assert active_alarms(cluster) == {}
     assert (
         "has not started"
-        in active_alarms(cluster, later_ms=STALL_THRESHOLD_MS)["task:job:stuck"].what
+        in active_alarms(cluster, later_ms=STALL_THRESHOLD_MS)["task:job:stuck"].summary
     )
     cluster.submit(c.SetRunStatus(run=run, status="running", was="pending"))
     assert active_alarms(cluster, later_ms=TASK.timeout_ms) == {}
@@ -312,7 +312,7 @@ def test_slow_stop_in_a_deploy_is_an_outage_only_for_a_service_with_a_port(
     cluster.submit(c.StopOldReplicas(deploy, "app", (0,), records_time=True))
     assert active_alarms(cluster, later_ms=excused_ms - 1) == {}
     alarm = active_alarms(cluster, later_ms=excused_ms)["service:app"]
-    assert alarm.what.endswith("the old version to stop, with a deadline of 10m")
+    assert alarm.summary.endswith("the old version to stop, with a deadline of 10m")
     assert "data" not in alarm.hint
 
 

@@ -37,7 +37,7 @@ def test_port_that_one_machine_blocks_in_both_directions_raises_one_alarm_for_it
     to_it = LinkReport(closed_ports=(("node-3", 4401),))
     from_it = LinkReport(closed_ports=(("node-1", 4401), ("node-2", 4401)))
     (alarm,) = alarms_for(make_three_node_cluster(), to_it, to_it, from_it).values()
-    assert alarm.what == "node-3: no connection with node-1 and node-2 on TCP 4401"
+    assert alarm.summary == "node-3: no connection with node-1 and node-2 on TCP 4401"
 
 
 def test_ports_of_a_rebooting_node_raise_no_alarm() -> None:
@@ -56,19 +56,19 @@ def test_dropped_large_packets_raise_one_alarm_with_the_size_and_the_command() -
         for me in (1, 2, 3)
     ]
     (alarm,) = alarms_for(make_three_node_cluster(), *rows).values()
-    assert "to node-2 and node-3 drops packets larger than about 1436 bytes" in alarm.what
-    assert alarm.line == "ip link set dev ens3 mtu 1436"
+    assert "to node-2 and node-3 drops packets larger than about 1436 bytes" in alarm.summary
+    assert alarm.command == "ip link set dev ens3 mtu 1436"
 
 
 def test_down_node_that_another_node_reaches_is_not_called_lost() -> None:
     cluster = make_three_node_cluster()
     cluster.submit(c.SetNodeStatus("node-3", "down"))
     blind, seeing = LinkReport(), LinkReport(reached=("node-1", "node-3"))
-    assert alarms_for(cluster, blind, blind, None)["node:node-3"].line == "mill remove node-3"
+    assert alarms_for(cluster, blind, blind, None)["node:node-3"].command == "mill remove node-3"
     alarm = alarms_for(cluster, blind, seeing, None)["node:node-3"]
-    assert "node-1 cannot reach its agent" in alarm.what
-    assert alarm.what.endswith("but its machine answers node-2")
-    assert "remove" not in alarm.hint + alarm.line
+    assert "node-1 cannot reach its agent" in alarm.summary
+    assert alarm.summary.endswith("but its machine answers node-2")
+    assert "remove" not in alarm.hint + alarm.command
 
 
 async def register_peer(ledger: Ledger, addresses: list[str]) -> None:

@@ -59,7 +59,7 @@ def test_lost_quorum_is_sent_once_with_its_duration(
         announcements = announce(statuses, voters, now_s)
         if message := tracker.build_due_notification(RECEIVER, "mill", frozenset(), announcements):
             records += message.told
-            texts += [group.root.what for group in message.began] + list(message.over)
+            texts += [group.root.summary for group in message.began] + list(message.over)
     assert texts == ["the cluster had no quorum for 90 s, and has one again"]
 
 

@@ -17,8 +17,8 @@ def test_alarm_begins_after_an_hour_and_ends_with_the_mode() -> None:
 
     (alarm,) = active_alarms(cluster, later_ms=60 * MINUTE_MS).values()
 
-    assert (alarm.id, alarm.line) == ("maintenance:web", "mill maintenance off web")
-    assert "ada turned on" in alarm.what
+    assert (alarm.id, alarm.command) == ("maintenance:web", "mill maintenance off web")
+    assert "ada turned on" in alarm.summary
     assert alarm.kind.traits.notifies
     cluster.submit(SetMaintenanceMode("web", False, "ben"))
     assert not active_alarms(cluster, later_ms=60 * MINUTE_MS)

@@ -157,7 +157,7 @@ async def test_slack_compatible_server_gets_the_whole_text_without_mentions(
     webhook: FakeWebhookServer,
 ) -> None:
     message = make_notification(
-        sample_alarm("web", what="@channel [a](b)", hint="pin web@sha256"), sample_alarm("db")
+        sample_alarm("web", summary="@channel [a](b)", hint="pin web@sha256"), sample_alarm("db")
     )
     await send_notification(
         "slack", AlarmSpec(name="a", slack="url"), message, lambda _: webhook.url
@@ -171,7 +171,7 @@ async def test_slack_compatible_server_gets_the_whole_text_without_mentions(
 
 async def test_ntfy_keeps_the_query_and_limits_bytes(webhook: FakeWebhookServer) -> None:
     message = make_notification(
-        *(sample_alarm(f"web-{number}", what="障" * 290) for number in range(10))
+        *(sample_alarm(f"web-{number}", summary="障" * 290) for number in range(10))
     )
     await send_notification(
         "ntfy", AlarmSpec(name="a", ntfy="url"), message, lambda _: f"{webhook.url}/topic?auth=abc"
@@ -279,7 +279,7 @@ async def test_message_has_its_whole_headline_once(
     )
     spec = AlarmSpec(name="team", key="key", **{channel: "address"})
     for message in (
-        make_notification(msgspec.structs.replace(sample_alarm("web"), what=what)),
+        make_notification(msgspec.structs.replace(sample_alarm("web"), summary=what)),
         AlarmNotification(cluster="mill", over=(record,)),
         AlarmNotification(cluster="mill", release=release),
     ):

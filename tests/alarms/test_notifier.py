@@ -29,7 +29,9 @@ async def test_root_cause_is_notified_once_with_symptoms_and_once_when_resolved(
     harness: NotifierHarness, webhook: FakeWebhookServer
 ) -> None:
     harness.active_alarms = [
-        sample_alarm("node-2", kind="node", who="visitors", hint="start it", line="mill nodes"),
+        sample_alarm(
+            "node-2", kind="node", impact="visitors", hint="start it", command="mill nodes"
+        ),
         sample_alarm("db", "now", cause="node:node-2"),
         sample_alarm("web", "now", cause="service:db"),
     ]
@@ -236,7 +238,7 @@ async def test_user_text_is_escaped_in_chat_notifications(
     harness.secrets["way"] = f"{webhook.url}/topic"
     await harness.deploy(AlarmSpec(name="chat", **{way: "way"}))
     await harness.deploy(AlarmSpec(name="team", heartbeat="url", only=("disk",)))
-    harness.active_alarms = [sample_alarm("web", what=INJECTION_TEXT, who=INJECTION_TEXT)]
+    harness.active_alarms = [sample_alarm("web", summary=INJECTION_TEXT, impact=INJECTION_TEXT)]
     async with harness.run_notifier():
         while True:
             async with asyncio.timeout(30):
@@ -265,7 +267,7 @@ async def test_mail_requires_trusted_tls_and_prevents_header_injection(
     async with smtp_server(tmp_path) as server:
         harness.secrets["smtp"] = f"smtp://mill%40example.com:pass@localhost:{server.port}"
         await harness.deploy(AlarmSpec(name="post", smtp="smtp", mail=("ops@example.com",)))
-        harness.active_alarms = [sample_alarm("web", what=INJECTION_TEXT)]
+        harness.active_alarms = [sample_alarm("web", summary=INJECTION_TEXT)]
         async with harness.run_notifier() as alarm_notifier:
             await harness.wait_until(lambda: "post smtp" in alarm_notifier.delivery_errors)
             assert "certificate verify failed" in alarm_notifier.delivery_errors["post smtp"]
@@ -314,8 +316,8 @@ async def test_title_gives_a_services_own_reason_beside_the_fault_of_its_node(
     harness: NotifierHarness, webhook: FakeWebhookServer
 ) -> None:
     harness.active_alarms = [
-        sample_alarm("node-2", kind="machine", what="node-2: DNS fails", scope="node"),
-        sample_alarm("web", "now", what="web is down: killed", cause="machine:node-2"),
+        sample_alarm("node-2", kind="machine", summary="node-2: DNS fails", scope="node"),
+        sample_alarm("web", "now", summary="web is down: killed", cause="machine:node-2"),
     ]
     async with harness.run_notifier():
         payload = await webhook.next_payload()

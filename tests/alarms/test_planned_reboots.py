@@ -35,7 +35,7 @@ def test_service_that_is_not_back_names_the_reboot_instead_of_the_last_change(re
     (alloc,) = cluster.live_alloc_nodes("web")
     cluster.submit(c.SetAllocStatus(alloc=alloc, status="running", was="healthy", reason=reason))
     alarm = active_alarms(cluster)["service:web"]
-    assert reason in alarm.what
+    assert reason in alarm.summary
     changes = find_last_change_before_each_alarm(cluster.state, [alarm])
     assert bool(changes) == (reason != SHUTDOWN_REASON)
 
@@ -47,7 +47,7 @@ def test_node_that_stays_down_names_a_reboot_but_not_an_ordinary_drain(
     cluster = Site().cluster
     cluster.submit(c.DrainNode("node-3", shutdown_volumes=volumes))
     cluster.submit(c.SetNodeStatus("node-3", "down"))
-    assert ("planned reboot" in active_alarms(cluster)["node:node-3"].what) == (volumes == ())
+    assert ("planned reboot" in active_alarms(cluster)["node:node-3"].summary) == (volumes == ())
 
 
 def test_older_leader_gets_the_reason_that_it_excuses() -> None:

@@ -74,9 +74,9 @@ def test_container_that_fills_the_disk_is_named_with_its_file(shop: PlanningClus
     hog = ResourceUser("container", alloc_of(shop, "blog"), 90 * GIB, "var/log/app.log")
     users = (hog, ResourceUser("images", "", 2 * GIB), ResourceUser("logs", "", 4096))
     (alarm,) = report(shop, replace(ROOMY, free_bytes=8 * GIB, users=users)).values()
-    assert (alarm.id, alarm.severity, alarm.line) == ("disk:node-1", "soon", "mill restart blog")
-    assert all(text in alarm.what for text in (hog.name, "/var/log/app.log", "images"))
-    assert "container logs" not in alarm.what
+    assert (alarm.id, alarm.severity, alarm.command) == ("disk:node-1", "soon", "mill restart blog")
+    assert all(text in alarm.summary for text in (hog.name, "/var/log/app.log", "images"))
+    assert "container logs" not in alarm.summary
     assert report(shop, replace(ROOMY, free_bytes=4096))["disk:node-1"].severity == "now"
 
 
@@ -87,8 +87,8 @@ def test_inodes_run_out_while_bytes_are_free(
     users = (ResourceUser("container", alloc_of(shop, "web"), 800_000),)
     (alarm,) = report(shop, replace(ROOMY, free_inodes=free_inodes, users=users)).values()
     assert alarm.severity == severity
-    assert "inodes are free" in alarm.what
-    assert "800,000 files" in alarm.what
+    assert "inodes are free" in alarm.summary
+    assert "800,000 files" in alarm.summary
 
 
 def test_file_system_without_an_inode_limit_raises_nothing(shop: PlanningCluster) -> None:
@@ -103,7 +103,7 @@ def test_full_volumes_explain_the_errors_of_a_client_and_of_nobody_else(
     user = ResourceUser("volume", shop.state.volumes["data"].folder, 99 * GIB, "big")
     alarms = report(shop, ROOMY, replace(FULL_VOLUMES, users=(user,)))
     disk = alarms["disk:node-1:volumes"]
-    assert "volume data" in disk.what
+    assert "volume data" in disk.summary
     assert "mill exec db -- rm /data/big" in disk.hint
     assert (alarms["errors:web"].cause, alarms["errors:blog"].cause) == (disk.id, "")
     assert "roll it back" not in alarms["errors:web"].hint
@@ -145,7 +145,11 @@ def test_kernel_limit_warns_early_and_explains_errors_once_reached(shop: Plannin
     )
     alarms = report(shop, ROOMY, limits=(limit,))
     warning = alarms["machine:node-1:conntrack"]
-    assert (warning.severity, warning.line, alarms["errors:blog"].cause) == ("soon", limit.line, "")
+    assert (warning.severity, warning.command, alarms["errors:blog"].cause) == (
+        "soon",
+        limit.line,
+        "",
+    )
     assert (
         report(shop, ROOMY, limits=(replace(limit, used=100),))["errors:blog"].cause == warning.id
     )
@@ -154,13 +158,13 @@ def test_kernel_limit_warns_early_and_explains_errors_once_reached(shop: Plannin
 def test_low_memory_names_its_largest_user(shop: PlanningCluster) -> None:
     user = ResourceUser("container", alloc_of(shop, "web"), 6 * GIB)
     (alarm,) = report(shop, ROOMY, memory_free_bytes=1 << 20, memory_users=(user,)).values()
-    assert user.name in alarm.what
-    assert alarm.line == "mill restart web"
+    assert user.name in alarm.summary
+    assert alarm.command == "mill restart web"
 
 
 def test_node_with_few_free_addresses_raises_a_warning(shop: PlanningCluster) -> None:
     shop.deploy(make_service("worker", replicas=225, cpu_milli=1, memory_bytes=1 << 20))
     (alarm,) = report(shop, ROOMY).values()
     assert alarm.id == "machine:node-1:addresses"
-    assert "228 of its 253" in alarm.what
-    assert "worker 225" in alarm.what
+    assert "228 of its 253" in alarm.summary
+    assert "worker 225" in alarm.summary

@@ -78,7 +78,7 @@ def test_image_volume_without_volume_raises_alarm_for_live_allocations() -> None
     alarms_by_id = active_alarms(
         cluster, AlarmEvaluationInputs(nodes={node: ReportedNodeHealth(image_volumes=declared)})
     )
-    assert "/data, which is not on a volume" in alarms_by_id["data:cache"].what
+    assert "/data, which is not on a volume" in alarms_by_id["data:cache"].summary
     assert list(alarms_by_id) == ["data:cache"]
 
 
@@ -96,9 +96,9 @@ def test_node_failure_is_the_root_cause_of_its_service_outages() -> None:
     node = alarms_by_id[f"node:{db_node}"]
     assert (node.severity, node.since_ms, node.cause) == ("now", down_ms, "")
     assert alarms_by_id["service:db"].cause == node.id
-    assert alarms_by_id["service:db"].who == "web, which depends on it"
+    assert alarms_by_id["service:db"].impact == "web, which depends on it"
     assert alarms_by_id["service:web"].cause in ("service:db", node.id)
-    assert alarms_by_id["service:web"].who == "clients of app.example.com"
+    assert alarms_by_id["service:web"].impact == "clients of app.example.com"
     assert alarms_by_id["majority:"].cause == node.id
     (group,) = group_by_root_cause(alarms_by_id.values())
     assert group[0] == node
@@ -117,7 +117,7 @@ def test_repeated_oom_kills_are_the_root_cause_of_a_service_outage() -> None:
     ] == ["oom:web", "service:web", "restarts:web"]
     assert alarms_by_id["service:web"].cause == "restarts:web"
     assert alarms_by_id["restarts:web"].cause == "oom:web"
-    assert alarms_by_id["oom:web"].line == f"mill logs {alloc} --previous"
+    assert alarms_by_id["oom:web"].command == f"mill logs {alloc} --previous"
     assert "memory" in alarms_by_id["oom:web"].hint
     assert set(active_alarms(cluster, later_ms=2 * 3_600_000)) == {"service:web"}
 
@@ -132,8 +132,8 @@ def test_service_alarm_includes_the_health_check_failure() -> None:
         )
     )
     down = active_alarms(cluster)["service:web"]
-    assert down.what == "web is down: GET / answered 500"
-    assert down.told == ("web: 0 of 1 replicas healthy: GET / answered 500",)
+    assert down.summary == "web is down: GET / answered 500"
+    assert down.status_lines == ("web: 0 of 1 replicas healthy: GET / answered 500",)
 
 
 def test_image_missing_from_backups_suggests_how_to_recreate_it() -> None:
@@ -148,7 +148,7 @@ def test_image_missing_from_backups_suggests_how_to_recreate_it() -> None:
     for alloc in cluster.state.allocations.values():
         cluster.submit(c.SetAllocStatus(alloc=alloc.id, status="starting", was="healthy"))
     alarms_by_id = active_alarms(cluster)
-    assert {alarm.subject: alarm.told[-1] for alarm in alarms_by_id.values()} == {
+    assert {alarm.subject: alarm.status_lines[-1] for alarm in alarms_by_id.values()} == {
         "shop": "shop is waiting: its image is not in any backup. Rebuild it with: mill git "
         "resume app",
         "blog": "blog is waiting: its image is not in any backup. Rebuild it with: mill deploy (in "
@@ -171,9 +171,9 @@ def test_unplaceable_replica_alarm_names_the_missing_resource() -> None:
     cluster.submit(c.SetNodeStatus("node-2", "down", "silent for 15 s"))
     assert cluster.state.allocations[lost].status == "lost"
     alarms_by_id = active_alarms(cluster)
-    assert "memory" in alarms_by_id["room:web"].what
+    assert "memory" in alarms_by_id["room:web"].summary
     assert alarms_by_id["room:web"].cause == "node:node-2"
-    assert (alarms_by_id["service:web"].severity, alarms_by_id["service:web"].told) == (
+    assert (alarms_by_id["service:web"].severity, alarms_by_id["service:web"].status_lines) == (
         "failed",
         ("web: 1 of 2 replicas healthy",),
     )
@@ -198,7 +198,7 @@ def test_rollback_alarm_lasts_until_the_service_is_deployed_again() -> None:
     cluster.deploy(make_service("web"), make_service("api"))
     deploy = roll_back_manual_deploy(cluster, make_service("web", port=1))
     (alarm,) = active_alarms(cluster).values()
-    assert (alarm.id, alarm.what) == (
+    assert (alarm.id, alarm.summary) == (
         f"deploy:{deploy}",
         f"{deploy} was rolled back: exited with code 1",
     )
@@ -226,7 +226,7 @@ def test_nearly_full_or_small_disk_raises_a_warning() -> None:
     (small_disk_alarm,) = active_alarms(
         cluster, AlarmEvaluationInputs(nodes={"node-1": ReportedNodeHealth(usage=small)})
     ).values()
-    assert "its disk is small: " in small_disk_alarm.what
+    assert "its disk is small: " in small_disk_alarm.summary
 
 
 def test_node_down_alarm_includes_the_connection_error() -> None:
@@ -239,8 +239,8 @@ def test_node_down_alarm_includes_the_connection_error() -> None:
             nodes={"node-1": ReportedNodeHealth(connection_error=connection_error)}
         ),
     )["node:node-1"]
-    assert alarm.what == f"node-1 is down: {connection_error}"
-    assert alarm.told[0].endswith(f"Z: {connection_error}")
+    assert alarm.summary == f"node-1 is down: {connection_error}"
+    assert alarm.status_lines[0].endswith(f"Z: {connection_error}")
     assert "mill doctor on it" in alarm.hint
 
 
@@ -259,7 +259,7 @@ def test_failed_host_check_and_clock_skew_alarms_suggest_a_command() -> None:
             }
         ),
     )
-    assert {name: (alarm.told, alarm.line) for name, alarm in alarms_by_id.items()} == {
+    assert {name: (alarm.status_lines, alarm.command) for name, alarm in alarms_by_id.items()} == {
         "machine:node-1:firewall": (
             ("node-1: ufw drops what containers send: ufw route allow in on mmillup",),
             fault.line,
@@ -279,7 +279,7 @@ def test_failed_host_check_and_clock_skew_alarms_suggest_a_command() -> None:
     (clock,) = active_alarms(
         make_three_node_cluster(), AlarmEvaluationInputs(nodes=observed)
     ).values()
-    assert clock.what == "node-3: its clock is 2 days ahead of the other nodes"
+    assert clock.summary == "node-3: its clock is 2 days ahead of the other nodes"
 
 
 def test_port_conflict_is_the_cause_of_the_edge_alarm() -> None:
@@ -334,4 +334,4 @@ def test_stored_value_that_breaks_a_rule_fails_only_its_own_item() -> None:
     state = replace(cluster.state, specs=specs)
     alarms = {a.id: a for a in evaluate_alarms(state, AlarmEvaluationInputs(), state.time_ms)}
     assert alarms.keys() == {"internal:bad:service", "service:good"}
-    assert "TypeError" in alarms["internal:bad:service"].what
+    assert "TypeError" in alarms["internal:bad:service"].summary

@@ -189,7 +189,8 @@ async def test_checks_keep_the_gate_closed_until_a_rerun_passes(
 ) -> None:
     def list_alarms() -> list[str]:
         return [
-            alarm.what for alarm in evaluate_git_source_alarms(leader.ledger.state, clock.wall_ms())
+            alarm.summary
+            for alarm in evaluate_git_source_alarms(leader.ledger.state, clock.wall_ms())
         ]
 
     with running_forge() as forge:

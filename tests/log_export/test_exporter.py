@@ -97,7 +97,7 @@ class Node:
 
     def list_alarms(self) -> list[str]:
         reports = {"node-1": self.exporter.build_report()}
-        return [alarm.what for alarm in evaluate_export_reports(self.exporter.spec, reports)]
+        return [alarm.summary for alarm in evaluate_export_reports(self.exporter.spec, reports)]
 
 
 @pytest_asyncio.fixture(loop_scope="session")

@@ -68,4 +68,6 @@ async def test_alarm_names_the_largest_users_once_no_more_space_is_freed(
     alarms = evaluate_resource_alarms(State(), "node-1", resources.report())
     own = [alarm for alarm in alarms if alarm.id == "disk:node-1"]
     assert [alarm.severity for alarm in own] == ["soon"] * has_alarm
-    assert all("is nearly full" in alarm.what and "; largest: " in alarm.what for alarm in own)
+    assert all(
+        "is nearly full" in alarm.summary and "; largest: " in alarm.summary for alarm in own
+    )

@@ -104,7 +104,7 @@ def test_alarm_of_an_interrupted_watch_lasts_while_another_source_waits():
     waiting = replace(state.sources["prod"], name="eu", gates=ReleaseGates(after="prod"))
     state = replace(state, sources=state.sources | {"eu": waiting})
     (alarm,) = evaluate_interrupted_watch_alarms(state, 2 * 86_400_000, [])
-    assert alarm.who == "eu cannot deploy it until a watch passes"
+    assert alarm.impact == "eu cannot deploy it until a watch passes"
 
 
 @pytest.mark.parametrize(

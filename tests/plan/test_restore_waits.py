@@ -40,4 +40,4 @@ def test_migration_waits_only_for_the_restore_of_its_own_database(edits, waits):
     state = edit_release(RESTORING | edits)
     assert bool(describe_wait_of_deploy(state, DEPLOY)) == waits
     (alarm,) = evaluate_stalled_operation_alarms(state, DAY_MS)
-    assert ("waits for the restore" if waits else "long after its deadline") in alarm.what
+    assert ("waits for the restore" if waits else "long after its deadline") in alarm.summary

@@ -191,7 +191,7 @@ def test_failed_first_deploy_does_not_claim_that_a_previous_version_runs(action,
         {"origin.kind": "manual", "deploy.outcome": "rolled_back", "deploy.changes": changes}
     )
     (alarm,) = evaluate_rollback_alarms(state, state.time_ms)
-    assert alarm.who.startswith(impact)
+    assert alarm.impact.startswith(impact)
 
 
 def test_alarm_is_unchanged_unless_an_unproven_release_was_restored():

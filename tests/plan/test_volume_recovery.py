@@ -90,7 +90,7 @@ def test_failed_volume_stays_held_until_it_is_forgotten() -> None:
     assert (outcome.status, outcome.reason) == ("failed", "the store is down")
     assert (heal(cluster, "db"), find_requested_restores(cluster.state)) == (None, {})
     (alarm,) = evaluate_held_volume_alarms(cluster.state, cluster.state.time_ms)
-    assert (alarm.severity, alarm.line) == ("failed", "mill volume restore db")
+    assert (alarm.severity, alarm.command) == ("failed", "mill volume restore db")
     cluster.submit(c.MarkVolumeLost("db"))
     assert heal(cluster, "db") == "node-1"
 

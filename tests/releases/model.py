@@ -480,7 +480,7 @@ class World:
 
     def _find_announcement(self, deploy: str) -> str:
         items = list_rollback_announcements(self.state, "team", self.state.time_ms)
-        texts = [item.alarm.what for item in items if item.deploy == deploy]
+        texts = [item.alarm.summary for item in items if item.deploy == deploy]
         require(len(texts) == 1, 6, f"a rollback is announced {len(texts)} times")
         return texts[0]
 

@@ -340,7 +340,7 @@ async def _check_host(installation: NodeInstallation) -> list[MachineFault]:
     return [
         *await run_preflight_checks(f"m{installation.resource_name_tag}up", required_ports),
         *(
-            MachineFault(problem.kind, problem.what.removeprefix(": "), problem.hint)
+            MachineFault(problem.kind, problem.summary.removeprefix(": "), problem.hint)
             for problem in (evaluate_resource_alarms(State(), "", usage) if usage else ())
         ),
     ]

@@ -275,7 +275,7 @@ async def test_failed_load_in_a_real_restore_is_a_failed_test_and_blocks_no_rest
     assert "does not start" in await site.until_tested(snapshot)
     state = backup_harness.cluster.ledger.state
     (alarm,) = evaluate_backup_alarms(state, AlarmEvaluationInputs(), state.time_ms)
-    assert "`restore_command`" in alarm.what
+    assert "`restore_command`" in alarm.summary
     assert state.backups["db"].newest_snapshot.fault
 
     assert (await backup_harness.run_job("restore")).phase == "done"

@@ -450,7 +450,7 @@ async def test_cluster_that_was_replaced_raises_an_alarm_for_a_day(
     async with asyncio.timeout(TIMEOUT_S):
         state = await ledger.wait_until(lambda state: bool(state.backups[""].rivals))
     (alarm,) = evaluate_rival_alarms(state, state.time_ms)
-    assert (alarm.subject, "to replace it" in alarm.what) == ("new", True)
+    assert (alarm.subject, "to replace it" in alarm.summary) == ("new", True)
     assert list(evaluate_rival_alarms(state, state.time_ms + 2 * DAY_MS)) == []
 
 

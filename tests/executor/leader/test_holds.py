@@ -115,8 +115,8 @@ async def test_rollback_of_several_services_holds_only_if_requested(harness: Adm
     )  # a late observation
     assert state.sources["shop"].status == "held"
     [alarm] = evaluate_git_source_alarms(state, state.time_ms)
-    assert alarm.what == "source shop is held after a rollback by ada"
-    assert alarm.line == "mill git show shop"
+    assert alarm.summary == "source shop is held after a rollback by ada"
+    assert alarm.command == "mill git show shop"
     late = c.StartDeploy(
         changes=(), budget_ms=1, origin=DeployTrigger(kind="git", source="shop", commit="c" * 40)
     )

@@ -110,7 +110,7 @@ def alarm_texts(cluster: PlanningCluster, *, apart: bool = False) -> dict[str, s
         nodes={name: ReportedNodeHealth() for name in cluster.state.nodes}, separate_machines=apart
     )
     return {
-        item.id: item.told[-1]
+        item.id: item.status_lines[-1]
         for item in evaluate_alarms(cluster.state, observations, cluster.state.time_ms)
     }
 

@@ -122,7 +122,7 @@ async def test_resume_deploys_a_rollback_again_at_its_own_commit(shop: Shop, use
     assert find_commit_status(shop.state, source).status == "failing"
     assert would_resume_deploy_rolled_back_head(shop.state, source)
     alarms = [*evaluate_service_alarms(shop.state, 0), *evaluate_git_source_alarms(shop.state, 0)]
-    assert [alarm.line for alarm in alarms] == ["mill git show shop"]
+    assert [alarm.command for alarm in alarms] == ["mill git show shop"]
     newer = replace(source, head="f" * 40)
     assert find_next_step_for_source(shop.state, newer).command == "mill plan --source shop"
     assert find_commit_status(shop.state, newer).status == "held"
@@ -167,7 +167,7 @@ async def test_secret_that_one_service_left_returns_with_no_restart_or_commit(sh
     shop.harness.execute(restart)
     assert (live_value(shop.harness), shop.label()) == (FIRST, good)
     assert shop.differences() == {"web": "rolled back by ada"}
-    assert [alarm.line for alarm in evaluate_service_alarms(shop.state, 0)] == [
+    assert [alarm.command for alarm in evaluate_service_alarms(shop.state, 0)] == [
         "mill git show shop"
     ]
     hotfix = await shop.harness.admit(service_manifest("web", extra=USES_KEY))
@@ -213,7 +213,7 @@ async def test_advice_after_reverted_variables_is_to_change_them_back(shop: Shop
         shop.harness.execute(await shop.harness.admission.admit(shop.state, request))
     shop.revert()
     [alarm] = evaluate_git_source_alarms(shop.state, shop.state.time_ms)
-    assert alarm.line == "mill git set shop --unset-var user"
+    assert alarm.command == "mill git set shop --unset-var user"
 
 
 @pytest.mark.slow

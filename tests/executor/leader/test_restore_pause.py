@@ -41,7 +41,7 @@ def make_original() -> FsmDriver:
 
 def list_restore_alarms(state: State) -> list[tuple[str, str]]:
     alarms = evaluate_alarms(state, AlarmEvaluationInputs(), state.time_ms)
-    return [(alarm.severity, alarm.line) for alarm in alarms if alarm.kind == "restore"]
+    return [(alarm.severity, alarm.command) for alarm in alarms if alarm.kind == "restore"]
 
 
 def list_suspended(state: State) -> list[str]:

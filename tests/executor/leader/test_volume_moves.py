@@ -270,7 +270,7 @@ async def test_drain_retries_move_soon_after_node_returns(
 
 def list_volume_alarms(w: ExecutorCluster) -> list[str]:
     alarms = evaluate_volume_alarms(w.ledger.state, AlarmEvaluationInputs(), w.clock.wall_ms())
-    return [alarm.what for alarm in alarms]
+    return [alarm.summary for alarm in alarms]
 
 
 @pytest.mark.slow

@@ -197,7 +197,7 @@ async def test_task_that_exits_with_0_after_an_oom_kill_succeeds_with_an_alarm(
         kernel.ended[run].set_result(ContainerExit(0, oom=False))
         assert (await w.has_ended(deploy)).outcome == "deployed"
         (alarm,) = evaluate_task_alarms(w.ledger.state)
-        assert "code 0, after a process in it was killed: out of memory" in alarm.what
+        assert "code 0, after a process in it was killed: out of memory" in alarm.summary
 
 
 @pytest.mark.parametrize(("code", "node_format", "events"), [(143, 6, 0), (137, 6, 1), (137, 5, 0)])
@@ -240,5 +240,5 @@ async def test_oom_alarm_tells_a_full_node_from_a_container_at_its_limit(
             kernel.ended[alloc].set_result(ContainerExit(137, oom=True))
         state = await w.until(lambda s: notes(s, event))
         (alarm,) = (a for a in evaluate_service_alarms(state, state.time_ms) if a.kind == "oom")
-        assert ("node-1 ran out of memory" in alarm.what) == was_node_full
+        assert ("node-1 ran out of memory" in alarm.summary) == was_node_full
         assert ("raise its `memory`" in alarm.hint) != was_node_full

@@ -167,7 +167,7 @@ def one_link_is_cut(recorder: stories.StoryRecorder) -> None:
     assert list_routed(middle) == [alloc.address], "a reachable database is out of service"
     assert list_routed(recorder.wait_for_leader(), alloc) == []
     alarms = list_alarms(recorder)
-    assert "the health of db is unknown" in alarms["service:db"].what
+    assert "the health of db is unknown" in alarms["service:db"].summary
     assert "forget" not in str(alarms)
     assert heal_and_find_database(recorder, alloc).id == alloc.id
     assert recorder.world.cluster_invariants.starts[alloc.id] == 1

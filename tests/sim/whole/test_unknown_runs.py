@@ -116,7 +116,9 @@ def test_command_of_the_alarm_gives_up_the_run_and_the_source_continues() -> Non
         story.push(WEB, tasks=(MIGRATE,))
         run, node = story.cut_off_first_run()
         alarms = evaluate_alarms(story.state, AlarmEvaluationInputs(), story.state.time_ms)
-        assert [alarm.line for alarm in alarms if alarm.kind == "task"] == [f"mill kill {run.id}"]
+        assert [alarm.command for alarm in alarms if alarm.kind == "task"] == [
+            f"mill kill {run.id}"
+        ]
         story.world.cluster_invariants.given_up_runs.add(run.id)
         recorder.until(lambda: not node.leads)
         assert send(recorder, lambda process: operations(process).stop(run.id, "ada")) is None

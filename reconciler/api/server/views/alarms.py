@@ -57,7 +57,7 @@ def compute_active_alarms(state: State, backend: ApiServerDependencies) -> tuple
 
 def format_alarm_lines(active_alarms: Iterable[Alarm]) -> tuple[str, ...]:
     """Format alarms as human-readable lines."""
-    return tuple(line for alarm in active_alarms for line in alarm.told)
+    return tuple(line for alarm in active_alarms for line in alarm.status_lines)
 
 
 def build_alarm_rows(active_alarms: tuple[Alarm, ...], ctx: RequestContext) -> tuple[AlarmRow, ...]:
@@ -79,12 +79,12 @@ def build_alarm_rows(active_alarms: tuple[Alarm, ...], ctx: RequestContext) -> t
             cause=active.cause,
             severity=active.severity,
             since=responses.format_optional_timestamp(active.since_ms),
-            what=active.what,
-            who=active.who,
+            what=active.summary,
+            who=active.impact,
             hint=active.hint,
-            line=active.line,
-            also=active.told[1:]
-            if active.told[:1] == (active.what,) and active.told[1:]
+            line=active.command,
+            also=active.status_lines[1:]
+            if active.status_lines[:1] == (active.summary,) and active.status_lines[1:]
             else UNSET,
             last_change=build_change_row(changes[active.id]) if active.id in changes else UNSET,
             silenced_until=_silenced_until(ctx, active.id, active.kind, active.subject) or UNSET,
