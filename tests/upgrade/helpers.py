@@ -42,5 +42,6 @@ RELEASES = {
     "0.15.0": 15,
     "0.16.0": 16,
     "0.17.0": 17,
+    "0.18.0": 18,
 }
 """The format version of each release."""
