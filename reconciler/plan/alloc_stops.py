@@ -55,6 +55,11 @@ def plan_alloc_stop_order(state: State, *nodes: str) -> list[dict[str, float]]:
     return [groups[turn] for turn in sorted(groups)]
 
 
+def is_database(spec: ServiceSpec) -> bool:
+    """Return True if a server is stopped as a database: it stores data, and has no route."""
+    return bool(persistent_volumes(spec)) and not spec.routes
+
+
 def list_database_allocs(state: State, node: str) -> set[str]:
     """Return a node's allocations that have a port, a persistent volume and no route."""
     return {
@@ -91,6 +96,6 @@ def _assign_turns(specs: Mapping[str, ServiceSpec]) -> dict[str, _Turn]:
 def _get_role(spec: ServiceSpec) -> int:
     if spec.port is None and not spec.listens:
         return _SERVER if spec.per_node else _WORKER
-    if spec.routes or not spec.volumes:
-        return _SERVER
-    return _DATABASE if persistent_volumes(spec) else _CACHE
+    if is_database(spec):
+        return _DATABASE
+    return _CACHE if spec.volumes and not spec.routes else _SERVER

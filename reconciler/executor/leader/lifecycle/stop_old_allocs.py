@@ -27,11 +27,11 @@ from reconciler.fsm.allocation_index import (
 )
 from reconciler.fsm.events import DeployWarningEvent
 from reconciler.fsm.state import AllocOrRun, State
-from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, persistent_volumes
+from reconciler.fsm.state_records import ENDED_STATUSES, Allocation
 from reconciler.fsm.stop_verdict import StopVerdict
 from reconciler.language.spec import ServiceSpec
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
-from reconciler.plan.alloc_stops import get_stop_timeout_ms
+from reconciler.plan.alloc_stops import get_stop_timeout_ms, is_database
 from reconciler.plan.dependency_order import (
     MAX_STOP_WAIT_S,
     is_meant_to_run,
@@ -256,7 +256,7 @@ def _drain_timeout_ms(state: State, holder: AllocOrRun) -> int:
 
 
 def _drain_timeout_of_spec_ms(state: State, spec: ServiceSpec) -> int:
-    is_internal_database = persistent_volumes(spec) and not (spec.routes or spec.listens)
+    is_internal_database = is_database(spec) and not spec.listens
     if is_internal_database and not is_meant_to_run(state, spec.name):
         return min(spec.stop_timeout_ms, MAX_DATABASE_DRAIN_MS)
     return spec.stop_timeout_ms
