@@ -18,7 +18,12 @@ from reconciler.language.read import ManifestReadResult
 from reconciler.language.routes import normalize_host
 from reconciler.language.source_text_and_errors import Problem
 from reconciler.language.spec import EnvironmentAlias, Manifest, Workload
-from reconciler.language.spec_rewriter import SpecRewriter, WorkloadT, redirects_to_other_host
+from reconciler.language.spec_rewriter import (
+    SpecRewriter,
+    WorkloadT,
+    omit_production_only_hosts,
+    redirects_to_other_host,
+)
 from reconciler.language.suffixed_names import environment_secret_name, matches_any_pattern
 
 CATCH_ALL_HOST = "*"
@@ -49,6 +54,7 @@ def rewrite_for_environment(
     reading: ManifestReadResult, environment: EnvironmentSettings
 ) -> EnvironmentManifest:
     """Rewrite a manifest's names, hosts, volumes, secrets and networks for an environment."""
+    reading = omit_production_only_hosts(reading)
     manifest = reading.manifest
     served_hosts = {
         route.host

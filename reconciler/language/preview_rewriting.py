@@ -32,6 +32,7 @@ from reconciler.language.spec import (
 from reconciler.language.spec_rewriter import (
     SpecRewriter,
     WorkloadT,
+    omit_production_only_hosts,
     problem_at_reference,
     redirects_to_other_host,
 )
@@ -96,6 +97,7 @@ def rewrite_for_preview(
 
     The result also lists the references to secrets and services that previews may not use.
     """
+    reading = omit_production_only_hosts(reading)
     manifest = reading.manifest
     hosts = map_preview_hosts(
         (

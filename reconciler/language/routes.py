@@ -260,7 +260,7 @@ _FRAMING_HEADERS = frozenset(
 )
 
 REDIRECT_ROUTE_ATTRIBUTES = frozenset(
-    {"path", "redirect", "permanent", "tls", "tls_secret", "headers"}
+    {"path", "redirect", "permanent", "tls", "tls_secret", "headers", "production_only"}
 )
 """The attributes allowed on a redirecting route, whose requests never reach the service."""
 
@@ -568,6 +568,9 @@ ROUTE_SCHEMA = BlockSchema(
         ),
         "sticky": AttributeSchema("sticky", read_bool, "true", value_formatting.format_bool),
         "compress": AttributeSchema("compress", read_bool, "true", value_formatting.format_bool),
+        "production_only": AttributeSchema(
+            "production_only", read_bool, "true", value_formatting.format_bool
+        ),
         "maintenance": AttributeSchema(
             "maintenance",
             read_maintenance_page_content,

@@ -151,6 +151,7 @@ class Route(VersionedStruct, frozen=True, forbid_unknown_fields=True, kw_only=Tr
     - `forward_auth`: the URL of the service that approves each request, see `ForwardAuthTarget`.
     - `auth_headers`: the request headers that only that service may set.
     - `port`: the container port; 0 means the service's `port`.
+    - `production_only`: environments and previews omit the host, with all its routes.
     """
 
     host: str
@@ -179,6 +180,7 @@ class Route(VersionedStruct, frozen=True, forbid_unknown_fields=True, kw_only=Tr
     auth_headers: tuple[str, ...] = added_in_format(6, ())
     port: int = added_in_format(6, 0)
     trailing_slash: bool = added_in_format(12, False)
+    production_only: bool = added_in_format(19, False)
 
     @property
     def forward_auth_target(self) -> ForwardAuthTarget | None:
@@ -552,6 +554,9 @@ class ServiceSpec(Workload, frozen=True, forbid_unknown_fields=True, kw_only=Tru
     standby: bool = added_in_format(16, True)
     upgrade: UpgradeSpec | None = added_in_format(17, None)
     disposable_paths: tuple[str, ...] = added_in_format(18, ())
+    restored_probe_host: str | None = added_in_format(19, None)
+    """The probe's `Host` after a rollback that kept newer routes; never set by a manifest. Unlike a
+    health setting, it makes no version, so the commit with the revert restarts nothing."""
 
     @property
     def upgrade_volume_names(self) -> tuple[str, ...]:
@@ -835,6 +840,11 @@ def can_update_without_replacing_containers(spec: ServiceSpec, other: ServiceSpe
     return spec == other or _container_settings(spec) == _container_settings(other)
 
 
+def hash_container_settings(spec: ServiceSpec) -> str:
+    """Return a hash that is equal for all specs that start identical containers."""
+    return spec_hash(_container_settings(spec))
+
+
 def _container_settings(spec: ServiceSpec) -> ServiceSpec:
     return msgspec.structs.replace(
         # A built image's name reflects its inputs; the digest identifies the result.
@@ -860,6 +870,7 @@ def _container_settings(spec: ServiceSpec) -> ServiceSpec:
         watch_errors=0,
         standby=True,
         disposable_paths=(),
+        restored_probe_host=None,
         upgrade=None,
         follow="",
         aliases=(),

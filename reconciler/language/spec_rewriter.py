@@ -259,6 +259,22 @@ class SpecRewriter(ABC):
         return f"volume.{self.rename_volume(label)}" if block == "volume" and label else field
 
 
+def omit_production_only_hosts(reading: ManifestReadResult) -> ManifestReadResult:
+    """Return a manifest without the hosts that have `production_only` in any of their routes.
+
+    Omitting a single route could expose its path through another route, without its access rules.
+    """
+    manifest = reading.manifest
+    omitted = {
+        route.host for spec in manifest.services for route in spec.routes if route.production_only
+    }
+    services = tuple(
+        replace(spec, routes=tuple(route for route in spec.routes if route.host not in omitted))
+        for spec in manifest.services
+    )
+    return replace(reading, manifest=replace(manifest, services=services))
+
+
 def redirects_to_other_host(route: Route) -> bool:
     """Return True if the route redirects to another host, such as `www` to the apex."""
     target = parse_redirect_target(route.redirect) if route.redirect else None

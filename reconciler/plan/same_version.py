@@ -50,6 +50,7 @@ def normalize_spec(spec: Workload) -> Workload:
         watch_ms=0,
         watch_errors=0,
         standby=True,
+        restored_probe_host=None,
         volumes=tuple(
             replace(volume, backup=None, needs_backup=True, size_bytes=0) for volume in spec.volumes
         ),

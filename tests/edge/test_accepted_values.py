@@ -77,6 +77,7 @@ LARGEST_ATTRIBUTES = {
     "timeout": '"30d"',
     "sticky": "true",
     "compress": "true",
+    "production_only": "true",
     "error_page": quote("%" * MAX_PAGE_BYTES),
 }
 LARGEST_BLOCKS = {

@@ -187,3 +187,24 @@ def test_preview_of_environment_uses_its_secrets_and_backups() -> None:
     assert (web.name, web.environment) == ("web-login", None)
     assert container_secret_names(web) == ["db.password-staging", "smtp.url-staging"]
     assert preview.volumes == {"db-login": "db-staging"}
+
+
+@pytest.mark.parametrize("customer", ["bakery.test", "bakery.example.com", "*.bakery.test", "*"])
+def test_production_only_host_changes_no_environment_or_preview(customer: str) -> None:
+    plain = """
+    service "web" { image = "web:v1"; port = 80; route "shop.example.com" { }
+    }
+    service "api" { image = "api:v1"; port = 80
+    }"""
+    routes = f"""
+    route "{customer}" {{ path = "/admin"; auth = "logins"; production_only = true }}
+    route "www.bakery.test" {{ redirect = "bakery.test"; production_only = true }}"""
+    extended = plain.replace("{ }", "{ }" + routes).replace(
+        "80\n", f'80; route "{customer}" {{ }}\n'
+    )
+    before, after = (read_manifest({"app.mill": text.encode()}) for text in (plain, extended))
+    assert before.problems == after.problems == ()
+    for rewrite, target in ((rewrite_for_environment, STAGING), (rewrite_for_preview, NAMESPACE)):
+        result = rewrite(after, target)
+        assert result.problems == ()
+        assert result.reading.manifest == rewrite(before, target).reading.manifest

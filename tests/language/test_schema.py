@@ -86,7 +86,14 @@ def test_attribute_example_is_valid_and_appears_in_plan(kind: str, name: str) ->
         (
             ServiceSpec,
             SERVICE_SCHEMA,
-            {"name", "preview_alias", "environment", "cpu_origin", "project"},
+            {
+                "name",
+                "preview_alias",
+                "environment",
+                "cpu_origin",
+                "project",
+                "restored_probe_host",
+            },
         ),
         (TaskSpec, TASK_SCHEMA, {"name", "preview_alias", "environment", "cpu_origin", "project"}),
         (HealthCheckSpec, env_health_volume_blocks.HEALTH_SCHEMA, {"kind"}),

@@ -109,6 +109,7 @@ ROWS = {
             "max_body timeout sticky compress maintenance error_page",
             Row(effect=ROUTES),
         ),
+        "production_only": Row(),
         "tls_secret": Row(beside="tls = true"),
         "trailing_slash": Row(effect=ROUTES, beside='path = "/a"; strip_prefix = true'),
         "permanent": Row(effect=ROUTES, beside='redirect = "shop.example.com"'),

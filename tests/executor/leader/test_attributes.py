@@ -47,6 +47,7 @@ READ_BY = {
     "task.depends_on": "plan/deploy_plan.py",
     "task.run": "plan/tasks.py",
     "task.timeout": "executor/leader/container_start_request.py",
+    "route.production_only": "language/spec_rewriter.py",
     "route.tls_secret": "fsm/certificate_hosts.py",
     "task.overlap": "fsm/apply_tasks.py",
     "task.start_within": "executor/leader/tasks/controller.py",

@@ -1,8 +1,8 @@
-"""Warn about the values of a preview or an environment that may still lead to production."""
+"""Warn if a preview or an environment may still lead to production, or gets other hosts."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 from reconciler.executor.leader.admission.image_resolver import UnsealSecret
 from reconciler.executor.leader.admission.running_workloads import iter_running_workloads
@@ -14,11 +14,13 @@ from reconciler.language.hosts_in_text import ScanLimitError
 from reconciler.language.production_hosts import (
     HOST_WARNING_MARKER,
     MAX_HOST_WARNINGS,
+    MAX_HOSTS_PER_WARNING,
     ProductionHostDetector,
     describe_unscanned,
 )
 from reconciler.language.spec import Manifest, ServiceSpec, Workload, container_secret_names
 from reconciler.plan.releases.history import find_release_history
+from reconciler.plan.releases.hotfixes import join_with_limit
 
 
 def production_host_warnings(
@@ -42,7 +44,26 @@ def production_host_warnings(
     # In a mere plan, the result would let its author guess a secret by choosing routes.
     if request.origin.kind == "git" and request.origin.commit and not request.is_untrusted:
         warnings += _secret_warnings(specs, state, detector, unseal)
-    return warnings
+    return [*_describe_renamed_hosts(rewritten, state, own_domain), *warnings]
+
+
+def _describe_renamed_hosts(rewritten: Manifest, state: State, own_domain: str) -> Iterator[str]:
+    """Yield a warning for each service that gets new hosts in place of running ones."""
+    for spec in rewritten.services:
+        live = state.live_spec(spec.name)
+        if live is None:
+            continue
+        # A host outside the domain has moved because a user changed the source's setting.
+        running = {route.host for route in live.routes if is_at_or_below(route.host, own_domain)}
+        planned = {route.host for route in spec.routes}
+        lost = join_with_limit(sorted(running - planned), MAX_HOSTS_PER_WARNING)
+        added = join_with_limit(sorted(planned - running), MAX_HOSTS_PER_WARNING)
+        if lost and added:
+            yield (
+                f"this deploy renames hosts of {spec.name}: it serves {added} instead of {lost}; "
+                "these names depend on all hosts of the manifest, except those whose route has "
+                "production_only = true"
+            )
 
 
 def running_production_host_warnings(state: State, source: Source) -> tuple[str, ...]:
