@@ -425,6 +425,17 @@ class FieldChange(ImmutableRecord, frozen=True):
     new: str
 
 
+class RejectedContainers(ImmutableRecord, frozen=True):
+    """A version of a service's containers that `mill rollback --keep-routes` has gone back past.
+
+    `secrets` is set only if that rollback changed nothing but secrets.
+    """
+
+    digest: str
+    settings_hash: str
+    secrets: tuple[PinnedSecretVersion, ...] = ()
+
+
 class ServiceChange(
     ImmutableRecord,
     frozen=True,
@@ -464,6 +475,8 @@ class ServiceChange(
     """For a built image, the hash of the spec without the inputs of the build."""
     watch_without_standby: bool = added_in_format(12, False)
     """Stop the old allocations at the commit, because a worker on standby would go on working."""
+    rejected_containers: tuple[RejectedContainers, ...] | None = ignorable_by_older_nodes(None)
+    """The service's whole list after this change, or None to leave the list as it is."""
 
     @property
     def keeps_standby(self) -> bool:
