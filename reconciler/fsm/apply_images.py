@@ -62,6 +62,7 @@ def push_image(state: State, command: c.PushImage) -> State:
         subject=command.subject,
         builds=command.builds,
         build_records=existing.build_records if existing else (),
+        rebuilds=existing.rebuilds if existing else (),
     )
     state = replace(state, images=images)
     if not command.tag:
@@ -194,6 +195,16 @@ def record_build_inputs(state: State, command: c.RecordBuildInputs) -> State:
         records = (BuildRecord(built, command.reads), *records)[:MAX_BUILD_RECORDS]
     image = replace(image, names=names, build_records=records)
     return replace(state, images=copy_mapping_with_key(state.images, image.digest, image))
+
+
+def store_rebuilds(state: State, command: c.CommitDeploy) -> State:
+    """Store with each image that goes live when its workload was last rebuilt."""
+    for digest, rebuild in command.rebuilds:
+        if image := state.images.get(digest):
+            others = (item for item in image.rebuilds if item.workload != rebuild.workload)
+            image = replace(image, rebuilds=(*others, rebuild))
+            state = replace(state, images=copy_mapping_with_key(state.images, digest, image))
+    return state
 
 
 def begin_build(state: State, command: c.BeginBuild) -> State:

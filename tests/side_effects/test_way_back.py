@@ -36,6 +36,7 @@ pytestmark = pytest.mark.slow
 IGNORED_FACTS = (
     "awaited",
     "build_records",
+    "rebuilds",
     "carried_watch",
     "watched_workers",
     "failures",

@@ -39,6 +39,7 @@ from reconciler.plan.failing_worker_advice import add_advice_on_failing_worker
 from reconciler.plan.first_starts import list_warnings_about_rollback
 from reconciler.plan.migrations_and_dumps import describe_wait_of_deploy
 from reconciler.plan.releases.delayed_retry import decide_delayed_retry
+from reconciler.plan.releases.image_rebuilds import iter_rebuilds_to_store
 from reconciler.plan.releases.migrations import describe_migration
 from reconciler.plan.releases.roll_forwards import (
     list_pending_roll_forwards,
@@ -324,8 +325,9 @@ class DeployPipeline(msgspec.Struct, frozen=True):
         has_changes = deploy.changes or deploy.tasks or deploy.alarms or deploy.secrets
         if not (has_changes or deploy.log_exports) or deploy.committed:
             return
+        rebuilds = tuple(iter_rebuilds_to_store(self.ctx.ledger.state, deploy))
         try:
-            await self.ctx.ledger.propose_command(c.CommitDeploy(self.ctx.deploy_id))
+            await self.ctx.ledger.propose_command(c.CommitDeploy(deploy.id, rebuilds))
         except ProposalRejectedError as rejection:
             if self.ctx.is_cancelled_or_ended:
                 return
