@@ -62,6 +62,8 @@ class ClusterSnapshot(msgspec.Struct, frozen=True, kw_only=True):
     services: tuple[ServiceRow, ...]
     sources: tuple[SourceRow, ...]
     alarms: tuple[AlarmRow, ...]
+    status_warnings: tuple[str, ...]
+    spread_warnings: tuple[str, ...]
     running: tuple[DeployRecord, ...]
     deploys: tuple[DeployRecord, ...]
     changes: tuple[ChangeRow, ...]
@@ -124,6 +126,8 @@ async def fetch_cluster_snapshot(
         services=status.services,
         sources=status.sources,
         alarms=status.alarms or (),
+        status_warnings=status.other_warnings or (),
+        spread_warnings=status.spread_warnings or (),
         running=running,
         deploys=deploys.result().deploys,
         changes=changes.result().changes,

@@ -47,7 +47,7 @@ async def fetch_source_releases(
     releases: tuple[ReleaseRow, ...] = ()
     # The source may just have been removed, and an older leader does not list releases.
     with contextlib.suppress(ApiResponseError):
-        if source.environment or (source.preview and with_history):
+        if source.environment or with_history:
             warnings = (await api.call(ShowSource(source.name))).warnings or ()
         if with_history:
             releases = (await api.call(ListReleases(source.name))).releases

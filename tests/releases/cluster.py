@@ -265,6 +265,7 @@ class NodeProcess:
     def _build_heartbeat(self) -> Heartbeat:
         used = tuple((name, 1) for name in sorted(self.runtime.volumes))
         return Heartbeat(
+            rescues=self.runtime.rescues,
             at_ms=self.node.clock.wall_ms(),
             edge_index=self.node.ledger.state.index,
             space=VolumeSpaceReport(folder="volumes", free_bytes=10**12, used=used),

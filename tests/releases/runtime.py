@@ -12,6 +12,7 @@ from collections.abc import AsyncGenerator, Callable
 from typing import NamedTuple
 
 from reconciler.executor.agent.container_runtime_interface import ContainerExit
+from reconciler.executor.containerd.rescue_record import Rescue
 from reconciler.executor.leader.rehearsal.simulation_fakes import (
     RuntimeOperation,
     SimulatedContainer,
@@ -74,6 +75,7 @@ class OracleRuntime(SimulatedContainerRuntime):
         super().__init__(now)
         self.versions: dict[str, Version] = {}
         self.volumes: set[str] = set()
+        self.rescues: tuple[Rescue, ...] = ()
         self._on_start = on_start
 
     async def simulate_operation(

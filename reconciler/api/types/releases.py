@@ -48,13 +48,14 @@ class CommitProgressResponse(ApiResponse, frozen=True, kw_only=True):
     `running`: its versions run. `superseded`: `live` descends from it, and has other versions or
     skipped it. `failed`: it was rejected or rolled back, for `reason`. Otherwise it is `pending`.
     `kept_rollbacks` are the workloads that a user had rolled back before the commit's deploy, and
-    that still run that rollback.
+    that still run that rollback. `warnings` are those of the commit's last deploy.
     """
 
     result: Literal["running", "superseded", "failed", "pending"]
     live: str
     reason: str = ""
     kept_rollbacks: tuple[str, ...] | UnsetType = UNSET
+    warnings: tuple[str, ...] | UnsetType = UNSET
 
 
 class WatchResultRow(msgspec.Struct, frozen=True, kw_only=True):

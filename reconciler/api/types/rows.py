@@ -764,6 +764,8 @@ class ClusterStatusResponse(ApiResponse, frozen=True, kw_only=True):
     log_exports: tuple[LogExportRow, ...] | UnsetType = UNSET
     spread_warnings: tuple[str, ...] | UnsetType = UNSET
     """Services whose replicas share a node. Unlike `warnings`, these need no action."""
+    other_warnings: tuple[str, ...] | UnsetType = UNSET
+    """With `?alarms=true`, the `warnings` that are neither an alarm nor a maintenance mode."""
 
 
 class LivenessResponse(msgspec.Struct, frozen=True):

@@ -268,8 +268,9 @@ class GitSourceResponse(SourceRow, frozen=True, kw_only=True):
 
     `webhook_secret` is returned only once, when it is created. `deploy_key` is the public key that
     was generated for the source, to be added at the git host. `warnings` names the values of an
-    environment or a preview that may lead to production. After a rollback, `outcome` says what
-    happens to the commit that was just resumed or approved, if that is known.
+    environment or a preview that may lead to production; a GET also returns the warnings of the
+    source's current deploys. After a rollback, `outcome` says what happens to the commit that was
+    just resumed or approved, if that is known.
     """
 
     outcome: str | UnsetType = UNSET

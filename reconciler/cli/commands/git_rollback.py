@@ -27,6 +27,7 @@ from reconciler.cli.output import (
     print_notice,
     print_result,
     sanitize_line,
+    warn,
 )
 from reconciler.cli.settings import CliSettings
 from reconciler.cli.source_formatting import describe_out_of_sync_services
@@ -198,15 +199,23 @@ def wait_until_commit_deployed(
         raise click.UsageError("--timeout must be a duration such as 90s or 10m")
 
     async def work(client: Client) -> Reply[GitSourceResponse]:
+        awaited = _AwaitedCommit(client, commit, or_later)
+        try:
+            return await wait(client, awaited)
+        finally:
+            for warning in dict.fromkeys((*awaited.own_warnings, *awaited.source_warnings)):
+                warn(warning, settings)
+
+    async def wait(client: Client, awaited: _AwaitedCommit) -> Reply[GitSourceResponse]:
         loop = asyncio.get_running_loop()
         last = ""
         watched = ""
         deadline = loop.time() + timeout_ms / 1000
-        awaited = _AwaitedCommit(client, commit, or_later)
         has_connected = False
         while True:
             try:
                 reply = await send_call_with(client, ShowSource(name))
+                awaited.source_warnings = reply.value.warnings or ()
                 source = await awaited.omit_kept_rollbacks(reply.value)
                 has_connected = True
                 if not watched and await awaited.is_running(source, loop.time()):
@@ -234,19 +243,8 @@ def wait_until_commit_deployed(
                 progress = _describe_progress(source, commit)
                 if watched:
                     progress = f"{watched[:SHORT_COMMIT_CHARS]} is running, and is being watched"
-                if watched and loop.time() >= deadline:
-                    end = f"at {source.watch_until}" if source.watch_until else "after a deploy"
-                    raise Conflict(
-                        f"{watched[:SHORT_COMMIT_CHARS]} is still being watched after {timeout}",
-                        hint=f"the watch ends {end}; use a longer --timeout",
-                    )
                 if loop.time() >= deadline:
-                    raise Conflict(
-                        "the git source has not deployed the requested version: "
-                        f"{commit[:SHORT_COMMIT_CHARS] or 'the branch'} is not running after "
-                        f"{timeout}: {progress}",
-                        hint=f"check the source with: mill git show {name}",
-                    )
+                    raise _make_timeout_error(source, commit, watched, timeout)
                 if progress != last and not settings.json:
                     print_notice(settings, f"  waiting: {sanitize_line(progress)}")
                 last = progress
@@ -254,6 +252,21 @@ def wait_until_commit_deployed(
 
     response, raw = run_with_client(settings, work)
     print_result(settings, raw, lambda: [_describe_live_commit(response, commit)])
+
+
+def _make_timeout_error(source: SourceRow, commit: str, watched: str, timeout: str) -> Conflict:
+    if watched:
+        end = f"at {source.watch_until}" if source.watch_until else "after a deploy"
+        return Conflict(
+            f"{watched[:SHORT_COMMIT_CHARS]} is still being watched after {timeout}",
+            hint=f"the watch ends {end}; use a longer --timeout",
+        )
+    return Conflict(
+        "the git source has not deployed the requested version: "
+        f"{commit[:SHORT_COMMIT_CHARS] or 'the branch'} is not running after "
+        f"{timeout}: {_describe_progress(source, commit)}",
+        hint=f"check the source with: mill git show {source.name}",
+    )
 
 
 def _describe_live_commit(response: SourceRow, commit: str) -> str:
@@ -310,6 +323,8 @@ class _AwaitedCommit:
 
     def __init__(self, client: Client, commit: str, or_later: bool) -> None:
         self.commit = commit
+        self.source_warnings: tuple[str, ...] = ()
+        self.own_warnings: tuple[str, ...] = ()  # set once a later commit has overtaken it
         self._client = client
         self._or_later = or_later
         self._last_seen: object = None
@@ -356,6 +371,7 @@ class _AwaitedCommit:
         progress = await self._read_progress(source, self.commit)
         if progress is None:
             return False
+        self.own_warnings = progress.warnings or ()
         if progress.result == "failed":
             raise _make_not_running_error(source, self.commit, progress.reason)
         if progress.result == "superseded" and not self._or_later:

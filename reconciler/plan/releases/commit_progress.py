@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from typing import Literal, NamedTuple
 
-from reconciler.fsm.deploy_ids import deploy_number
+from reconciler.fsm.deploy_ids import deploy_number, deploy_order
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Source
+from reconciler.fsm.state_records import Deploy, Source
 from reconciler.plan.plan_json import PlanView, ServicePlan, TaskPlan
 from reconciler.plan.releases.history import (
     Release,
     ReleaseHistory,
     find_release_history,
+    is_commit_deploy,
     list_deploys_of_source,
 )
 from reconciler.plan.releases.rollback_targets import list_rolled_back_services
@@ -81,6 +82,26 @@ def find_kept_rollbacks(state: State, source: Source) -> dict[str, str]:
         for item in list_differences_from_git(state, source)
         if item.deploy and item.deploy.id in commits
     }
+
+
+def list_deploys_with_current_warnings(state: State, source: str, commit: str) -> list[Deploy]:
+    """Return the last deploy of `commit`. Without one, return that of the live commit, and the last
+    attempt, rollback and automatic rollback since then.
+    """
+    deploys = list_deploys_of_source(state, source)
+    if commit:
+        own = (deploy for deploy in deploys if is_commit_deploy(deploy, source))
+        return [deploy for deploy in own if deploy.origin.commit.startswith(commit)][-1:]
+    history = find_release_history(state, source)
+    live = history.live_commit_release
+    later = {
+        deploy.origin.kind: deploy
+        for deploy in deploys
+        if deploy.origin.kind in ("git", "rollback", "watch")
+        and deploy.id not in history.releases
+        and (live is None or deploy_order(deploy) > deploy_order(live.deploy))
+    }
+    return [live.deploy, *later.values()] if live else list(later.values())
 
 
 def needs_plan_to_compare(state: State, source: Source, commit: str) -> bool:

@@ -67,9 +67,14 @@ async def show_status(ctx: RequestContext, call: calls.ShowStatus) -> ClusterSta
         "rescues",
         lambda: list_status_warnings(state, volumes.loop.agents) if volumes else (),
     )
+    warnings = (*status.warnings, *rescue_warnings)
+    structured = set(format_alarm_lines(active_alarms))
+    structured.update(format_maintenance_warning(*item) for item in list_maintenance_modes(state))
+    others = tuple(text for text in warnings if text not in structured)
     return replace(
         status,
-        warnings=(*status.warnings, *rescue_warnings),
+        warnings=warnings,
+        other_warnings=others if call.alarms and others else UNSET,
         leader=backend.ledger.leader,
         term=backend.ledger.raft_term,
         stale=responses.stale_read_response_field(ctx),

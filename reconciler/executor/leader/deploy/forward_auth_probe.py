@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from operator import attrgetter
 from typing import NamedTuple, assert_never
 from urllib.parse import quote
@@ -101,6 +101,17 @@ async def probe_forward_auth(netns_path: str, state: State, deploy: Deploy) -> l
         more = len(warnings) - MAX_WARNINGS
         warnings[MAX_WARNINGS:] = [f"{more}{_OMITTED_WARNINGS_TEXT}"]
     return warnings
+
+
+def omit_forward_auth_warnings(state: State, warnings: Iterable[str]) -> list[str]:
+    """Return a deploy's warnings without those that `current_forward_auth_warnings` replaces."""
+    routes = list(_guarded_routes(state))
+    return [
+        text
+        for text in warnings
+        if not text.endswith(_OMITTED_WARNINGS_TEXT)
+        and not any(guarded.is_subject_of(text) for guarded in routes)
+    ]
 
 
 def current_forward_auth_warnings(state: State, source: str) -> tuple[str, ...]:

@@ -21,6 +21,7 @@ from reconciler.executor.leader.deploy.rollout import ContainerStartStage
 from reconciler.executor.leader.deploy.stage_context import DeployContext, DeployFailedError
 from reconciler.executor.leader.deploy.start_activity import StartActivity
 from reconciler.executor.leader.deploy.worker_reports import make_worker_warnings
+from reconciler.executor.leader.deploy_warnings import KEPT_WARNINGS_FORMAT, add_lasting_warning
 from reconciler.executor.leader.lifecycle.roll_forwards import (
     ROLL_FORWARD_POLL_INTERVAL_S,
     describe_failed_start,
@@ -55,7 +56,6 @@ from reconciler.plan.upgrades import list_unrecorded_upgrades
 from reconciler.plan.watches import awaits_revert, review_built_deploy
 from reconciler.util.asyncio_helpers import completes_within
 
-KEPT_WARNINGS_FORMAT = 8
 """The first format in which a deploy's record keeps the warnings of its stages."""
 
 log = structlog.get_logger()
@@ -409,7 +409,9 @@ class DeployPipeline(msgspec.Struct, frozen=True):
             if route.service in services
         }
         for text in sorted(warnings):
-            await self.ctx.try_propose_command(c.WarnDeploy(self.ctx.deploy_id, text))
+            await add_lasting_warning(
+                self.ctx.ledger, self.ctx.deploy_id, text, self.ctx.try_propose_command
+            )
 
     def _only_creates_services(self) -> bool:
         """Return True if the deploy has no tasks to run and no old allocations to stop."""

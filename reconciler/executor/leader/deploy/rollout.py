@@ -27,11 +27,11 @@ from reconciler.executor.leader.deploy.stage_context import (
     DeployFailedError,
     NodeFaultError,
 )
+from reconciler.executor.leader.deploy_warnings import add_lasting_warning, has_warned
 from reconciler.executor.leader.tasks.controller import DeployTaskRunner
 from reconciler.executor.rpc.messages import AllocReport, ProbeRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_first_starts import list_unproven_volumes
-from reconciler.fsm.events import DeployWarningEvent
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
     ENDED_STATUSES,
@@ -418,22 +418,24 @@ class ContainerStartStage(msgspec.Struct):
         """
         state = self.ctx.ledger.state
         spec = self.ctx.get_service_spec(change)
-        texts = [
+        deploy_id = self.ctx.deploy_id
+        lasting = [
             *unpersisted_data_warnings(spec, report.volumes, state),
             *list_warnings_about_reuse(state, [spec]),
-            *describe_slow_first_start(state, spec, run_s),
         ]
+        texts = [*lasting, *describe_slow_first_start(state, spec, run_s)]
         if report.phase == "starting" and report.detail:
             texts.append(f"{change.service} is {report.detail}")
         for text in texts:
-            recorded = {
-                event.data.message
-                for event in state.deploy_events.get(self.ctx.deploy_id, ())
-                if isinstance(event.data, DeployWarningEvent)
-            }
-            if text not in self._warned | recorded:
-                self._warned.add(text)
-                await self.ctx.try_propose_command(c.WarnDeploy(self.ctx.deploy_id, text))
+            if text in self._warned or has_warned(state, deploy_id, text):
+                continue
+            self._warned.add(text)
+            if text in lasting:
+                await add_lasting_warning(
+                    self.ctx.ledger, deploy_id, text, self.ctx.try_propose_command
+                )
+            else:
+                await self.ctx.try_propose_command(c.WarnDeploy(deploy_id, text))
 
     def _ensure_start_sent(self, alloc: Allocation) -> AllocReport | None:
         """Ask the agent to start the allocation, once per connection, and return the agent's latest

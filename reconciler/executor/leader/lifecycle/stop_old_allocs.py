@@ -15,6 +15,7 @@ import structlog
 
 from reconciler.executor.leader.agent_connections import AgentConnection, AgentPool
 from reconciler.executor.leader.container_start_request import RUN_STOP_TIMEOUT_MS
+from reconciler.executor.leader.deploy_warnings import add_lasting_warning
 from reconciler.executor.leader.lifecycle.container_fault_events import record_container_incident
 from reconciler.executor.leader.lifecycle.control_loop_pacing import delay_between_loop_iterations_s
 from reconciler.executor.leader.volumes.rescue_advice import warn_deploy_of_rescues
@@ -25,7 +26,6 @@ from reconciler.fsm.allocation_index import (
     find_allocs_of_service,
     select_by_status,
 )
-from reconciler.fsm.events import DeployWarningEvent
 from reconciler.fsm.state import AllocOrRun, State
 from reconciler.fsm.state_records import ENDED_STATUSES, Allocation
 from reconciler.fsm.stop_verdict import StopVerdict
@@ -166,9 +166,7 @@ class OldAllocShutdownController(msgspec.Struct):
             f"a container of {holder.service} was {verdict.describe()}; raise that setting, or "
             "make the program exit sooner after its stop signal"
         )
-        events = state.deploy_events.get(deploy.id, ())
-        if all(event.data != DeployWarningEvent(message) for event in events):
-            await self.ledger.propose_command(c.WarnDeploy(deploy.id, message))
+        await add_lasting_warning(self.ledger, deploy.id, message)
 
     async def _record_removal(self, holder: AllocOrRun, agent: AgentConnection) -> None:
         with contain("stopped allocation", holder.id):

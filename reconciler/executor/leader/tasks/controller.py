@@ -30,13 +30,13 @@ from reconciler.executor.leader.deploy.stage_context import (
     DeployContext,
     DeployFailedError,
 )
+from reconciler.executor.leader.deploy_warnings import add_lasting_warning
 from reconciler.executor.leader.tasks.placement import choose_node_for_run, find_answering_node
 from reconciler.executor.rpc.messages import AllocReport
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_tasks import runs_of_workload
 from reconciler.fsm.cluster_restore import is_rebuilding
 from reconciler.fsm.display_messages import format_stored_reason_for_display
-from reconciler.fsm.events import DeployWarningEvent
 from reconciler.fsm.images import is_image_awaiting_restore
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
@@ -636,9 +636,9 @@ class DeployTaskRunner(msgspec.Struct, frozen=True):
             return
         reason = _describe_run_failure(run) if run else "could not be placed"
         warning = f"{change.task}, which runs after the deploy, failed: {reason}"
-        events = self.ctx.ledger.state.deploy_events.get(self.ctx.deploy_id, ())
-        if all(event.data != DeployWarningEvent(warning) for event in events):
-            await self.ctx.try_propose_command(c.WarnDeploy(self.ctx.deploy_id, warning))
+        await add_lasting_warning(
+            self.ctx.ledger, self.ctx.deploy_id, warning, self.ctx.try_propose_command
+        )
 
     async def _run_to_completion(self, change: TaskChange) -> TaskRun | None:
         """Start or resume the task's run and return it once finished, or None if it cannot be

@@ -11,10 +11,9 @@ import msgspec
 
 from reconciler.executor.containerd.rescue_record import MAX_NAMED_FILES, Rescue
 from reconciler.executor.leader.agent_connections import AgentPool
-from reconciler.fsm.commands import WarnDeploy
-from reconciler.fsm.events import DeployWarningEvent
+from reconciler.executor.leader.deploy_warnings import add_lasting_warning
 from reconciler.fsm.state import AllocOrRun, State
-from reconciler.fsm.state_records import persistent_volumes
+from reconciler.fsm.state_records import Allocation, Deploy, persistent_volumes
 from reconciler.language.spec import ServiceSpec
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.volumes import suggest_volume_name
@@ -87,23 +86,36 @@ def list_status_warnings(state: State, agents: AgentPool) -> Iterator[str]:
 
 
 async def warn_deploy_of_rescues(ledger: Ledger, agents: AgentPool, removed: AllocOrRun) -> None:
-    """Warn a service's running deploy, once, of each directory that a removed container wrote."""
+    """Warn a service's deploy, once, of each directory that a removed container wrote."""
     state = ledger.state
     agent = agents.get(removed.node)
     rescues = (
         [item for item in agent.heartbeat.rescues if item.alloc == removed.id] if agent else []
     )
-    deploy = state.running_deploy_for_workload(removed.service) if rescues else None
+    deploy = _find_replacing_deploy(state, removed) if rescues else None
     if deploy is None:
         return
     spec = state.live_spec(removed.service)
     change = deploy.find_service_change(removed.service)
     if change and deploy.outcome != "rolling_back":  # a recreate stops before the new spec is live
         spec = state.specs.get(change.spec_hash, spec)
-    events = state.deploy_events.get(deploy.id, ())
     for message in list(list_rescue_warnings(rescues, spec, state, agents)):
-        if all(event.data != DeployWarningEvent(message) for event in events):
-            await ledger.propose_command(WarnDeploy(deploy.id, message))
+        await add_lasting_warning(ledger, deploy.id, message)
+
+
+def _find_replacing_deploy(state: State, removed: AllocOrRun) -> Deploy | None:
+    """Return the deploy that has replaced a container. A standby stops after that has ended."""
+    if running := state.running_deploy_for_workload(removed.service):
+        return running
+    live = state.live_revision(removed.service)
+    if live and isinstance(removed, Allocation) and removed.revision != live.number:
+        return state.deploys.get(live.deploy)
+    return None
+
+
+def format_warning_prefix(service: str) -> str:
+    """Return the words with which each warning about a service's rescues begins."""
+    return f"{service}: a removed container wrote"
 
 
 def list_rescue_warnings(
@@ -140,13 +152,13 @@ def _iter_warning_sentences(
     silence = f"disposable_paths = {json.dumps(paths, ensure_ascii=False)}"
     if rescue.is_search_incomplete:
         yield (
-            f"{rescue.service}: a removed container wrote too much outside its volumes to search. "
+            f"{format_warning_prefix(rescue.service)} too much outside its volumes to search. "
             "Nothing was kept, except what `mill volume list` shows. If the service keeps no data "
             f"there, add to it: {silence}"
         )
         return
     files = f"files in {rescue.path}" if paths == [rescue.path] else ", ".join(paths)
-    yield f"{rescue.service}: a removed container wrote {files}, outside any volume."
+    yield f"{format_warning_prefix(rescue.service)} {files}, outside any volume."
     if rescue.failure:
         yield f"Nothing was kept: {rescue.failure}."
     else:

@@ -24,6 +24,7 @@ from reconciler.api.server.lookups import require_source
 from reconciler.api.server.project_filter import make_project_filter
 from reconciler.api.server.views.deploys import build_deploy_record
 from reconciler.api.server.views.releases import build_release_row
+from reconciler.api.server.views.source_warnings import list_deploy_warnings
 from reconciler.api.types.releases import CommitProgressResponse, ReleaseList
 from reconciler.api.types.rows import DeployList, DeployRecord, DeployResponse
 from reconciler.errors import Conflict, MillError, NotFound, Unavailable, Unprocessable
@@ -101,6 +102,8 @@ async def show_commit_progress(
     live = find_live_commit(state, source)
     result, reason = find_commit_progress(state, source, call.commit)
     response = CommitProgressResponse(index=state.index, result=result, live=live, reason=reason)
+    if warnings := list_deploy_warnings(state, ctx.server_dependencies, source.name, call.commit):
+        response = replace(response, warnings=tuple(warnings))
     if kept := await _list_earlier_rollbacks(ctx, source, call.commit, live):
         response = replace(response, kept_rollbacks=kept)
     if result != "pending" or not live or live.startswith(call.commit):

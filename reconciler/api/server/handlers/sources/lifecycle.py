@@ -18,6 +18,7 @@ from reconciler.api.server.handlers.sources.webhooks import generate_webhook_sec
 from reconciler.api.server.lookups import require_source
 from reconciler.api.server.project_filter import make_project_filter
 from reconciler.api.server.request_bodies import validate_pause_reason
+from reconciler.api.server.views.source_warnings import list_deploy_warnings
 from reconciler.api.server.views.sources import build_git_source_response, build_source_row
 from reconciler.api.types.answers import DeletedResourceResponse
 from reconciler.api.types.plans import SourceResumePlanResponse
@@ -59,8 +60,11 @@ async def list_sources(ctx: RequestContext, call: calls.ListSources) -> SourceLi
 
 
 async def show_source(ctx: RequestContext, call: calls.ShowSource) -> GitSourceResponse:
-    """Return the settings and sync status of one git source."""
-    return build_git_source_response(ctx, await ctx.read_cluster_state(), call.name)
+    """Return the settings, sync status and warnings of one git source."""
+    state = await ctx.read_cluster_state()
+    response = build_git_source_response(ctx, state, call.name)
+    warnings = list_deploy_warnings(state, ctx.server_dependencies, call.name)
+    return replace(response, warnings=(*(response.warnings or ()), *warnings) or UNSET)
 
 
 async def add_source(ctx: RequestContext, call: calls.AddSource) -> GitSourceResponse:
