@@ -65,6 +65,7 @@ from reconciler.versioned_structs import (
     UndecodableDataError,
     VersionedStruct,
     added_in_format,
+    ignorable_by_older_nodes,
 )
 
 SECOND_ENCODING_FORMAT = 10
@@ -131,6 +132,7 @@ class BackupContents(VersionedStruct, frozen=True, kw_only=True, rename={"ui_set
     stacks: tuple[StackRecord, ...] = added_in_format(10, ())
     registry_mirrors: dict[str, tuple[str, ...]] = added_in_format(12, {})
     deploys: dict[str, Deploy] = added_in_format(12, {})
+    backup_writer: tuple[str, ...] = ignorable_by_older_nodes(())
 
 
 class Carried(NamedTuple):
@@ -431,6 +433,10 @@ STATE_FIELDS: dict[str, Carried | Dropped] = {
         _reencrypt_store,
     ),
     "backups": Carried(backups_to_carry, lambda state, backup: backup.backups | state.backups),
+    "backup_writer": Carried(
+        lambda state: state.backup_writer,
+        lambda state, backup: tuple(sorted({*state.backup_writer, *backup.backup_writer})),
+    ),
     "certificates": Carried(
         _extract_certificates,
         lambda state, backup: backup.certificates | state.certificates,

@@ -1782,6 +1782,8 @@ class RivalCluster(ImmutableRecord, frozen=True, kw_only=True):
     is_replacement: bool
     backup_ms: int
     since_ms: int = 0
+    is_disk_copy: bool = ignorable_by_older_nodes(False)
+    """Neither was rebuilt: both were started from copies of one disk."""
 
 
 class BackupVerification(ImmutableRecord, frozen=True, kw_only=True, since=12):

@@ -739,6 +739,10 @@ class VolumeBackupRequest(VersionedStruct, frozen=True, tag="backup", since=3, k
     """The backups that upgrades keep. `keep` does not count them."""
     is_for_upgrade: bool = ignorable_by_older_nodes(False)
     keep_daily: int = added_in_format(18, 0)
+    writer: tuple[str, ...] = ignorable_by_older_nodes(())
+    """See `State.backup_writer`."""
+    has_default_retention: bool = ignorable_by_older_nodes(False)
+    """The volume has no `backup` block, so `keep` covers only the backups made without one."""
 
 
 class ClusterBackupRequest(VersionedStruct, frozen=True, tag="cluster", since=3, kw_only=True):
@@ -759,6 +763,7 @@ class ClusterBackupRequest(VersionedStruct, frozen=True, tag="cluster", since=3,
     is_first: bool = ignorable_by_older_nodes(False)
     only_list: bool = added_in_format(12, False)
     """Write nothing, and only report the rivals."""
+    writer: tuple[str, ...] = ignorable_by_older_nodes(())
 
 
 class FetchClusterBackupRequest(VersionedStruct, frozen=True, tag="fetch", since=3, kw_only=True):
@@ -815,6 +820,10 @@ class VolumeRestoreRequest(VersionedStruct, frozen=True, tag="restore", since=3,
     """Since when the volume has had the service of `trial`, or 0 if that is unknown."""
     claimed_bytes: int | None = added_in_format(17, None)
     """With `only_find`: fail unless the backup fits on the disk beside this many bytes."""
+    writer: tuple[str, ...] = ignorable_by_older_nodes(())
+    cluster: ResticRepositoryConfig | None = ignorable_by_older_nodes(None)
+    user_command: str = ignorable_by_older_nodes("")
+    """The command that repeats this restore. If it is set, skipped backups cause a warning."""
 
 
 class ImageBackupRequest(VersionedStruct, frozen=True, tag="images", since=5, kw_only=True):
@@ -831,6 +840,7 @@ class ImageBackupRequest(VersionedStruct, frozen=True, tag="images", since=5, kw
     images: tuple[str, ...]
     wanted: tuple[str, ...]
     owner: str = ignorable_by_older_nodes("")
+    writer: tuple[str, ...] = ignorable_by_older_nodes(())
 
 
 class ImageRestoreRequest(VersionedStruct, frozen=True, tag="image", since=5, kw_only=True):
