@@ -43,6 +43,7 @@ from reconciler.machine.teardown import (
     stop_in_waves,
     wipe_data_dir,
 )
+from reconciler.machine.user_data import list_user_data
 from reconciler.net import host_uplink_and_routes, network_namespace_setup
 from reconciler.node.config import (
     NodeConfig,
@@ -426,14 +427,16 @@ class DevCluster(msgspec.Struct):
             await terminate_node_processes(str(self.data_dir / name / "node.json"), signal.SIGKILL)
 
     async def reset(self, *, volumes: bool = False) -> list[Path]:
-        """Delete the cluster's processes, containers, networks and state. Volume data is deleted
-        only if `volumes` is set. Return the volume directories that remain.
+        """Delete the cluster's processes, containers, networks and state. Users' data is deleted
+        only if `volumes` is set. Return its directories that remain.
         """
         if (
             not (self.data_dir / "dev.json").exists()
             and self.data_dir.exists()
             and any(
-                p.name not in ("lock", "containerd") and not (p / "volumes").is_dir()
+                p.name not in ("lock", "containerd")
+                and not (p / "volumes").is_dir()
+                and not list_user_data(p)
                 for p in self.data_dir.iterdir()
             )
         ):
@@ -462,7 +465,7 @@ class DevCluster(msgspec.Struct):
             for entry in self.data_dir.iterdir():
                 if not entry.is_dir():
                     entry.unlink()
-                elif not (entry / "volumes").is_dir():
+                elif not list_user_data(entry):
                     shutil.rmtree(entry, ignore_errors=True)
         with contextlib.suppress(OSError):
             self.data_dir.rmdir()

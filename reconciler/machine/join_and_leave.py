@@ -44,7 +44,18 @@ from reconciler.machine.installation import (
     node_certificate_ips,
     write_node_config,
 )
-from reconciler.machine.teardown import iter_node_files, stop_companion_processes, wipe_data_dir
+from reconciler.machine.leave_report import (
+    LeaveReport,
+    build_leave_report,
+    describe_deleted_logs,
+    describe_effects,
+)
+from reconciler.machine.teardown import (
+    iter_node_files,
+    rescue_remaining_containers,
+    stop_companion_processes,
+    wipe_data_dir,
+)
 from reconciler.net import network_namespace_setup
 from reconciler.net.addresses import ClusterAddressPlan
 from reconciler.net.firewall_ports import close_opened_ports
@@ -67,6 +78,7 @@ T = TypeVar("T")
 
 JOIN_RETRY_INTERVAL_S = 2.0
 QUORUM_CHECK_TIMEOUT_S = 15.0
+ADDRESS_LOOKUP_TIMEOUT_S = 5.0
 AGENT_SELF_EXIT_TIMEOUT_S = 30.0
 """How long an agent may take to notice that it was removed and is no longer a Raft voter."""
 AGENT_STOP_TIMEOUT_S = 60.0
@@ -249,13 +261,19 @@ async def leave_cluster(
     print_message: PrintMessage,
     show_step: ShowDrainStep,
     confirm: ConfirmAction,
-) -> list[Path]:
-    """Drain and remove this node, stop its agent and clean up the machine. Return the volume
-    directories that remain.
+) -> LeaveReport:
+    """Drain and remove this node, stop its agent and clean up the machine.
 
     `force` skips the steps that need the cluster. `show_step` receives each step of the drain.
     """
+
+    def print_effects(*, is_draining: bool = False) -> None:
+        for line in describe_effects(config, is_draining=is_draining):
+            print_message(line)
+
+    nodes: dict[str, str] = {}
     if force:
+        print_effects()
         confirm(
             f"This deletes the state of {config.name} and stops all its containers. If "
             f"{config.cluster} still exists, run mill remove {config.name} on another node."
@@ -265,32 +283,54 @@ async def leave_cluster(
             await _stop_agent(installation)
     elif _needs_only_cleanup(installation):
         print_message(f"{config.name} no longer takes part in {config.cluster}")
-    elif (names := await _list_node_names(config)) == {config.name}:
+        print_message(describe_deleted_logs(config))
+    elif (nodes := await _fetch_node_addresses(config)).keys() == {config.name}:
+        print_effects()
         confirm(
             f"{config.name} is the last node of {config.cluster}: leaving deletes all "
-            "services, secrets and history. Volume data stays on this machine."
+            "services, secrets and history. Volume data and rescues stay on this machine."
         )
-    elif config.name in names:
+    elif config.name in nodes:
+        print_effects(is_draining=True)
         async with announce_leave(Path(config.run), print_message) as wait_for_balancer:
             await _drain_and_remove(config, timeout, print_message, show_step, wait_for_balancer)
             await _wait_for_vote_release(installation, config)
-    elif find_agent_pid(installation) is not None:
+    else:
+        print_message(describe_deleted_logs(config))
         await _wait_for_vote_release(installation, config)
     await _stop_agent(installation)
     print_message("cleaning up this machine ...")
-    return await purge_node(installation, config)
+    _mark_node_removed(installation)
+    failures = await rescue_remaining_containers(config)
+    addresses = [] if force else await _list_remaining_addresses(config, nodes)
+    report = build_leave_report(config, addresses, failures)
+    await purge_node(installation, config)
+    return report
+
+
+async def _list_remaining_addresses(config: NodeConfig, earlier: dict[str, str]) -> list[str]:
+    """Return the other nodes' API addresses, or the `earlier` ones if no node responds."""
+    current: dict[str, str] = {}
+    with contextlib.suppress(MillError, OSError):  # an interrupted cleanup deletes the credentials
+        rows = await fetch_nodes_from_peers(config, ADDRESS_LOOKUP_TIMEOUT_S)
+        current = {row.name: row.address for row in rows}
+    return [address for name, address in (current or earlier).items() if name != config.name]
+
+
+def _mark_node_removed(installation: NodeInstallation) -> None:
+    with contextlib.suppress(OSError):  # a full disk must not prevent the cleanup
+        (installation.data_dir / REMOVED_MARKER_FILE).touch(mode=0o600)
 
 
 async def purge_node(installation: NodeInstallation, config: NodeConfig) -> list[Path]:
-    """Stop and remove everything that the node created on this machine, including its state. Volume
+    """Stop and remove everything that the node created on this machine, including its state. Users'
     data is kept; return its directories.
 
     The agent must have exited. Safe to repeat after a crash at any point, because the node's
     configuration is deleted last. Until then, the node is marked as removed, so that neither a
     retry nor a new agent uses its partly deleted state.
     """
-    with contextlib.suppress(OSError):  # a full disk must not prevent the cleanup
-        (installation.data_dir / REMOVED_MARKER_FILE).touch(mode=0o600)
+    _mark_node_removed(installation)
     await stop_companion_processes(config)
     purge_daemon(installation.containerd_dir)
     remove_cgroup(f"/mill-{config.tag}")
@@ -321,11 +361,11 @@ def _needs_only_cleanup(installation: NodeInstallation) -> bool:
     )
 
 
-async def _list_node_names(config: NodeConfig) -> set[str]:
-    """Return the names of the cluster's nodes."""
+async def _fetch_node_addresses(config: NodeConfig) -> dict[str, str]:
+    """Return the API addresses of the cluster's nodes, by name."""
     async with create_cluster_client(config) as api:
         try:
-            return {node.name for node in (await api.nodes()).nodes}
+            return {node.name: node.address for node in (await api.nodes()).nodes}
         except Unavailable as error:
             raise Unavailable(
                 f"the cluster is not responding: {error.what}",
@@ -361,7 +401,7 @@ async def _drain_and_remove(
         except (NoResponseError, RequestRejectedError):
             # The request may have gone to this node, which exits once it is removed, or an earlier
             # attempt may have removed it meanwhile.
-            if config.name in await _list_node_names(config):
+            if config.name in await _fetch_node_addresses(config):
                 raise
     print_message(f"{config.cluster} has removed {config.name}")
 

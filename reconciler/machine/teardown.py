@@ -27,17 +27,16 @@ from reconciler.executor.agent.alloc_supervisor import lease_path_for
 from reconciler.executor.agent.logs import LogStore
 from reconciler.executor.agent.singleton_lease import read_lease_expiry, write_lease_expiry
 from reconciler.executor.agent.start_request_store import load_start_requests, mark_planned_shutdown
-from reconciler.executor.agent.volumes import DELETED_SUFFIX
 from reconciler.executor.containerd import containers
 from reconciler.executor.containerd.anonymous_volumes import orphaned_volumes_dir
 from reconciler.executor.containerd.client import ContainerdClient
-from reconciler.executor.containerd.daemon import find_daemon_pid, stop_daemon
-from reconciler.executor.containerd.file_rescue import rescues_dir
-from reconciler.executor.containerd.rootfs import PARTIAL_SUFFIX
+from reconciler.executor.containerd.daemon import find_daemon_pid, start_daemon, stop_daemon
+from reconciler.executor.containerd.file_rescue import forget_health_changes, rescues_dir
 from reconciler.executor.rpc.messages import StartRequest
 from reconciler.fsm.state import State
 from reconciler.ledger.last_known_state import load_last_known_state
 from reconciler.machine.installation import NodeInstallation, find_agent_pid
+from reconciler.machine.user_data import list_user_data
 from reconciler.net import network_namespace_setup, wireguard
 from reconciler.net.host_uplink_and_routes import stop_slirp
 from reconciler.node.config import NodeConfig
@@ -105,30 +104,43 @@ async def remove_containers(config: NodeConfig) -> None:
         await network_namespace_setup.remove_container_network(config.network_layout, alloc)
 
 
+async def rescue_remaining_containers(config: NodeConfig) -> list[str]:
+    """Kill and remove a node's containers, which keeps the data that they wrote outside their
+    volumes. Return a message for each failure.
+    """
+    failures: list[str] = []
+
+    async def remove(client: ContainerdClient, alloc: str) -> None:
+        try:
+            await containers.remove_container(client, alloc)
+        except Exception as error:  # noqa: BLE001  # the other containers may have data too
+            failures.append(f"the rescue of the files of {alloc} failed: {error}")
+
+    if not config.containerd_dir.is_dir():
+        return []
+    try:
+        await asyncio.to_thread(start_daemon, config.containerd_dir)  # as after a power cut
+        async with create_containerd_client(config) as client:
+            states = await containers.list_containers(client)
+            await asyncio.gather(*(remove(client, state.id) for state in states))
+    except (MillError, OSError) as error:
+        failures.append(f"the rescue of the containers' files failed: {error}")
+    return failures
+
+
 def wipe_data_dir(data_dir: Path, *last_files: str) -> list[Path]:
     """Delete the contents of a node's data directory, ending with `last_files` in their order.
-    Volume data is kept for the user to delete; return its directories.
+    Users' data is kept for them to delete; return its directories.
 
     Raises MillError, and keeps `last_files`, if another file cannot be deleted. Empty directories
     may remain, because they can be mount points.
     """
-    volumes = data_dir / "volumes"
-    volume_dirs = (
-        sorted(
-            path
-            for path in volumes.iterdir()
-            if path.is_dir()
-            and any(path.iterdir())
-            and path.suffix not in (PARTIAL_SUFFIX, DELETED_SUFFIX)
-            and not path.name.startswith(".")
-        )
-        if volumes.is_dir()
-        else []
-    )
+    kept = list_user_data(data_dir)
     last_paths = [data_dir / name for name in last_files]
     for entry in data_dir.iterdir():
-        if entry.is_dir() and (entry != volumes or not volume_dirs):
+        if entry.is_dir() and not any(path.is_relative_to(entry) for path in kept):
             shutil.rmtree(entry, ignore_errors=True)
+    forget_health_changes(rescues_dir(data_dir))
     for path in [*(set(iter_node_files(data_dir)) - set(last_paths)), *last_paths]:
         try:
             path.unlink(missing_ok=True)
@@ -139,25 +151,31 @@ def wipe_data_dir(data_dir: Path, *last_files: str) -> list[Path]:
             ) from error
     with contextlib.suppress(OSError):
         data_dir.rmdir()
-    return volume_dirs
+    return kept
 
 
 def iter_node_files(data_dir: Path) -> Iterator[Path]:
-    """Yield the files in a node's data directory, except for volume data."""
+    """Yield the files in a node's data directory, except for the trees with users' data."""
+    spared = {
+        "volumes",
+        *(path.relative_to(data_dir).parts[0] for path in list_user_data(data_dir)),
+    }
     for directory, subdirectories, names in os.walk(data_dir):
-        if Path(directory) == data_dir and "volumes" in subdirectories:
-            subdirectories.remove("volumes")
+        if Path(directory) == data_dir:
+            subdirectories[:] = set(subdirectories) - spared
         yield from (Path(directory, name) for name in names)
 
 
 def create_containerd_client(config: NodeConfig) -> ContainerdClient:
-    return ContainerdClient(
+    client = ContainerdClient(
         Path(config.containerd),
         config.namespace,
         runc_root=Path(config.runc_root),
         orphaned_volumes_dir=orphaned_volumes_dir(config.data),
         rescues_dir=rescues_dir(config.data),
     )
+    client.limits_rescues = False  # a rename takes no space, and the next agent applies the limits
+    return client
 
 
 async def stop_in_waves(

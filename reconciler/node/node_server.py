@@ -419,6 +419,7 @@ class NodeServer:
             rescues_dir=rescues_dir(config.data),
         )
         client.on_files_rescued = self.volumes.rescues.add
+        client.on_volumes_orphaned = self.volumes.orphans.rescan
         async with client, self.poller:
             await client.ensure_namespace()
             tmpfs_dir = find_tmpfs_directory(config.tag)

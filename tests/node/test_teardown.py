@@ -1,10 +1,14 @@
-"""Wiping a node's data directory keeps only the data of its volumes."""
+"""Wiping a node's data directory keeps only the users' data."""
 
+import os
+import subprocess
 from pathlib import Path
 
 import pytest
 
 from reconciler.machine.teardown import wipe_data_dir
+from tests.docs.pages import ROOT
+from tests.executor.rescues import read_files, write_files
 
 
 @pytest.mark.parametrize(
@@ -27,3 +31,41 @@ def test_wiping_data_directory_keeps_only_volume_data(
     assert [str(path.relative_to(node)) for path in node.rglob("*") if path.is_file()] == remaining
     assert volume_dirs == [node / path.rpartition("/")[0] for path in remaining]
     assert node.exists() is bool(remaining)
+
+
+NODE_FILES = "node.json log/journal audit/1 logs/keys/1 rescues/.health/web-1"
+USER_FILES = [
+    "volumes/db.1/rows",
+    "rescues/web.1/about.json rescues/web.1/data/a.pdf",
+    "left/db.2/about.json left/db.2/data/rows",
+    "store/keys/1 store/snapshots/1 store/data/1",
+    "my/own/store/keys/1 my/own/store/snapshots/1",
+    "",
+]
+
+
+@pytest.mark.parametrize("kept", USER_FILES)
+def test_wipe_spares_each_kind_of_user_data_also_if_repeated(tmp_path: Path, kept: str) -> None:
+    for _ in range(2):
+        write_files(tmp_path, dict.fromkeys(f"{NODE_FILES} {kept}".split(), ""))
+        assert len(wipe_data_dir(tmp_path, "node.json")) == bool(kept)
+        assert set(read_files(tmp_path)) == set(kept.split())
+
+
+def test_wipe_keeps_no_record_without_data(tmp_path: Path) -> None:
+    write_files(tmp_path, {"rescues/web.1/about.json": "", "left/db.2.gone/data/rows": ""})
+    (tmp_path / "rescues/web.1/data").mkdir()
+    assert not wipe_data_dir(tmp_path)
+    assert not tmp_path.exists()
+
+
+@pytest.mark.parametrize("kept", USER_FILES)
+def test_purge_of_the_package_spares_each_kind_of_user_data(tmp_path: Path, kept: str) -> None:
+    script = (ROOT / "debian/postrm").read_text()
+    for directory in ("/var/lib/", "/usr/lib/", "/etc/", "/run/"):
+        script = script.replace(directory, f"{tmp_path}/")
+    write_files(tmp_path / "mill", dict.fromkeys(f"{NODE_FILES} {kept}".split(), ""))
+    environment = {**os.environ, "MILL_PURGE": "data"}
+    subprocess.run(["sh", "-c", script, "postrm", "purge"], env=environment, check=True)
+    assert set(read_files(tmp_path / "mill")) == set(kept.split())
+    assert (tmp_path / "mill").exists() == bool(kept)

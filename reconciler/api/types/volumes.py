@@ -196,7 +196,7 @@ class VolumeList(ApiResponse, frozen=True, kw_only=True):
 
 class OrphanedVolumeDataRow(msgspec.Struct, frozen=True, kw_only=True):
     """Data that a container of `service` wrote at `path`, outside any volume. It is deleted at
-    `until`."""
+    `until`. `rescue` is false for the orphaned data of an image's `VOLUME`."""
 
     id: str
     service: str
@@ -204,6 +204,7 @@ class OrphanedVolumeDataRow(msgspec.Struct, frozen=True, kw_only=True):
     node: str
     bytes: int
     until: str
+    rescue: bool = False
 
 
 class AdoptedVolumeResponse(ApiResponse, frozen=True, kw_only=True):

@@ -123,7 +123,7 @@ PrintMessage = Callable[[str], None]
 @click.option(
     "--reset", is_flag=True, help="Delete the cluster's state and containers, but keep its volumes"
 )
-@click.option("--volumes", is_flag=True, help="With --reset: also delete the data of its volumes")
+@click.option("--volumes", is_flag=True, help="With --reset: also delete its volumes and rescues")
 @pass_settings
 @click.pass_context
 def run_dev_cluster(
@@ -357,7 +357,8 @@ def _reset_cluster(options: DevClusterOptions, echo: PrintMessage, *, volumes: b
     volume_dirs = asyncio.run(dev.reset(volumes=volumes))
     contexts.delete_context(f"dev-{dev.resource_name_tag}")
     for volume_dir in volume_dirs:
-        echo(f"kept volume data: {volume_dir}")
+        kind = "rescue" if volume_dir.parent.name == "rescues" else "volume data"
+        echo(f"kept {kind}: {volume_dir}")
     if volume_dirs:
         echo(f"to delete it too, run: mill dev --reset --volumes --data {options.data}")
     echo(f"deleted the cluster in {options.data}")

@@ -493,7 +493,7 @@ def leave_current_cluster(
     """Remove this machine from its cluster and clean it up.
 
     Moves its allocations to other nodes, and then removes everything that mill created on the
-    machine.
+    machine, except for volumes, rescues and orphaned data.
 
     Examples:
       sudo mill leave
@@ -510,11 +510,15 @@ def leave_current_cluster(
     config = join_and_leave.load_config_for_leave(installation)
     _leave_private_mounts()
     hinted: list[str] = []
+    outages: list[str] = []
 
     def on_message(text: str) -> None:
         print_notice(settings, f"  {text}")
 
     def on_step(step: ProgressEventData) -> None:
+        if not outages:  # a new leader repeats them
+            outages.extend(step.outages)
+            print_notice(settings, *(f"  {outage}" for outage in outages))
         print_notice(settings, *format_drain_step(step))
         if step.phase == "warning" and not hinted:
             hinted.append(step.phase)
@@ -529,7 +533,7 @@ def leave_current_cluster(
             output.confirm_by_typing_name(warning, "node", config.name)
 
     log_only_warnings()
-    volume_dirs = asyncio.run(
+    report = asyncio.run(
         join_and_leave.leave_cluster(
             installation, config, timeout, force, on_message, on_step, confirm
         )
@@ -540,8 +544,8 @@ def leave_current_cluster(
     )
     print_notice(
         settings,
-        f"  {config.name} has left the cluster, and its files and containers were removed",
-        *(f"  kept volume data: {volume_dir}" for volume_dir in volume_dirs),
+        f"  {config.name} has left the cluster, and its state and containers were removed",
+        *(f"  {line}" for line in report.kept),
         *(
             [
                 f"  kept context {config.cluster} in {contexts.contexts_file_path()}, which now "
@@ -551,6 +555,19 @@ def leave_current_cluster(
             else []
         ),
     )
+    for warning in report.warnings:
+        if settings.shows_progress:
+            on_message(f"warning: {warning}")
+        else:
+            output.warn(warning, settings)
+    if report.steps:
+        print_notice(settings, "left to do:", *(f"  {step}" for step in report.steps))
+    if report.login:
+        print_notice(
+            settings,
+            "  send this line to everyone who has a login; it holds no token:",
+            f"mill login {report.login}",
+        )
     return 0
 
 

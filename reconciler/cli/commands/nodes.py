@@ -24,7 +24,7 @@ from reconciler.cli.api_requests import (
 )
 from reconciler.cli.commands.completion import complete_node_names
 from reconciler.cli.commands.status import NODE_HEADERS, format_node_table_row
-from reconciler.cli.options import MillCommand, pass_settings
+from reconciler.cli.options import EXIT_INTERRUPTED, MillCommand, pass_settings
 from reconciler.cli.output import (
     format_bytes,
     format_cores,
@@ -36,11 +36,13 @@ from reconciler.cli.output import (
     warn,
 )
 from reconciler.cli.settings import CliSettings
+from reconciler.errors import MillError
 
 if TYPE_CHECKING:
     from reconciler.api.client import Client
     from reconciler.api.sse import ProgressEventData
     from reconciler.api.types.rows import NodeTrafficEncryptionStatus
+    from reconciler.api.types.volumes import OrphanedVolumeDataRow
 
 
 KEY_POLL_INTERVAL_S, MAX_KEY_POLLS = 0.5, 60
@@ -106,13 +108,40 @@ def drain_node(settings: CliSettings, node: str, timeout: str) -> int:
       mill drain node-2
       mill drain node-2 --timeout 30m
     """
-    return run_operation_with_progress(
+    code = run_operation_with_progress(
         settings,
         lambda client: client.follow_job(DrainNode(node, timeout=timeout)),
         format_drain_step,
         f"the drain of {node} continues; follow it with: mill drain {node}, or cancel it "
         f"with: mill undrain {node}; end a volume's copy with: mill volume cancel NAME",
     )
+    if code != EXIT_INTERRUPTED:
+        for row in _list_rescues_and_orphans(settings, node):
+            warn(
+                f"{_describe_kept_files(row)} stays on {node}; before you remove the node, recover "
+                f"it with: mill volume keep {row.id}",
+                settings,
+            )
+    return code
+
+
+def _list_rescues_and_orphans(settings: CliSettings, node: str) -> list[OrphanedVolumeDataRow]:
+    """Return a node's rescues and orphaned data, or warn that they are unknown."""
+    try:
+        nodes = send_call(settings, ListNodes()).value.nodes
+        if not any(row.name == node and row.status == "down" for row in nodes):
+            return [
+                row for row in send_call(settings, ListVolumes()).value.left if row.node == node
+            ]
+        reason = "it is down"
+    except MillError as error:
+        reason = error.what
+    warn(f"cannot list the rescues that stay on {node}: {reason}", settings)
+    return []
+
+
+def _describe_kept_files(row: OrphanedVolumeDataRow) -> str:
+    return f"{'rescue' if row.rescue else 'orphaned data'} {row.id} ({row.path} of {row.service})"
 
 
 @click.command("undrain", cls=MillCommand)
@@ -199,9 +228,17 @@ def remove_node(settings: CliSettings, node: str) -> None:
     Examples:
       mill remove node-3
     """
+    rows = _list_rescues_and_orphans(settings, node)  # a removed node reports nothing
     send_call_and_print_result(
         settings, RemoveNode(node), lambda response: f"{sanitize_line(response.name)}: removed"
     )
+    for row in rows:
+        warn(
+            f"{_describe_kept_files(row)} exists only on that machine; copy its files from the "
+            "directory that `mill leave` prints there, or rejoin the machine before "
+            f"{row.until[:10]} and run: mill volume keep {row.id}",
+            settings,
+        )
     volumes = send_call(settings, ListVolumes()).value.volumes
     for volume in (volume for volume in volumes if volume.node == node):
         warn(

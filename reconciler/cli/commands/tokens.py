@@ -313,15 +313,15 @@ MAX_LOGIN_INPUT_CHARS = 64 * 1024
 
 @click.command("login", cls=MillCommand)
 @click.argument("line", nargs=-1)
-@click.option("--yes", is_flag=True, help="Do not ask before moving a context to a rebuilt cluster")
+@click.option("--yes", is_flag=True, help="Do not ask before moving a context to new addresses")
 @pass_settings
 def log_in(settings: CliSettings, line: tuple[str, ...], yes: bool) -> None:
     """Log in to a cluster.
 
     Saves a context on this computer and makes it the current one.
 
-    The line that a rebuild prints has no token. It gives the lost cluster's context, or the one in
-    --context, the new addresses and CA.
+    The line that a rebuild or `mill leave` prints has no token. It gives the cluster's existing
+    context, or the one in --context, the new addresses and CA.
 
     Arguments:
       LINE: Login line printed by `mill token create --name NAME` (default: read from standard
@@ -374,14 +374,14 @@ def _confirm_move_to_rebuilt_cluster(
     if context is None:
         raise NotFound(
             f"this line has no token, and this computer has no context {name} to take one from",
-            hint="name the lost cluster's context with --context, or ask an admin to run: "
+            hint="name the cluster's earlier context with --context, or ask an admin to run: "
             "mill token create --name NAME",
         )
     if not yes:
         confirm_by_typing_name(
             sanitize_line(
                 f"This sends the token of context {name} to {', '.join(credentials.addresses)}. "
-                "Continue only if your admin has rebuilt the cluster there."
+                "Continue only if your admin has moved or rebuilt the cluster there."
             ),
             "context",
             name,

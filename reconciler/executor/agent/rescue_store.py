@@ -138,14 +138,10 @@ class RescueStore:
         return freed_bytes
 
     def _load(self) -> list[Rescue]:
-        rescues = []
         for path in self.directory.glob(f"*/{DATA_DIR}"):
             if not path.with_name(METADATA_FILE).exists():
                 remove_tree(path.parent)  # a crash interrupted its deletion
-        for path in self.directory.glob(f"*/{METADATA_FILE}"):
-            with contextlib.suppress(OSError, msgspec.MsgspecError):
-                rescues.append(msgspec.json.decode(path.read_bytes(), type=Rescue))
-        return rescues
+        return load_rescues(self.directory)
 
     def _publish(self) -> None:
         """Report the newest rescues of each directory, so that a busy service hides no other."""
@@ -191,6 +187,15 @@ class RescueStore:
         del self._rescues[rescue_id]
         self._unmeasured.discard(rescue_id)
         await asyncio.to_thread(remove_tree, self.directory / rescue_id)
+
+
+def load_rescues(directory: Path) -> list[Rescue]:
+    """Return the rescues whose records are readable. Blocks."""
+    rescues = []
+    for path in directory.glob(f"*/{METADATA_FILE}"):
+        with contextlib.suppress(OSError, msgspec.MsgspecError):
+            rescues.append(msgspec.json.decode(path.read_bytes(), type=Rescue))
+    return rescues
 
 
 def find_subdirectory(directory: Path, names: Iterable[str]) -> Path | None:

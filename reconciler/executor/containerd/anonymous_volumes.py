@@ -36,6 +36,7 @@ from reconciler.executor.containerd.rootfs import (
     get_snapshot_mounts,
     list_anonymous_volumes,
 )
+from reconciler.util.asyncio_helpers import completes_within
 from reconciler.util.files import sync_directory, write_private_file
 
 log = structlog.get_logger()
@@ -43,6 +44,8 @@ log = structlog.get_logger()
 METADATA_FILE = "about.json"
 DATA_DIR = "data"
 SERVICE_LABEL = "mill.service"
+REPORT_TIMEOUT_S = 1.0
+"""How long a removal waits until its orphaned data is reported, so that a drain can name it."""
 PathParts = tuple[str, ...]
 
 
@@ -95,6 +98,8 @@ async def preserve_anonymous_volumes(client: ContainerdClient, container_id: str
                 metadata,
                 layers,
             )
+        if client.on_volumes_orphaned:
+            await completes_within(REPORT_TIMEOUT_S, client.on_volumes_orphaned())
     except (MillError, OSError, subprocess.SubprocessError, msgspec.MsgspecError) as error:
         log.warning("not_set_aside", container=container_id, reason=str(error))
 

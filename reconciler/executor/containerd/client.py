@@ -7,7 +7,7 @@ import contextlib
 import re
 import secrets
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Iterable
 from functools import cached_property
 from pathlib import Path
 from typing import Any, NoReturn, TypeVar
@@ -114,6 +114,8 @@ class ContainerdClient:
         self.runc_root = runc_root
         self.orphaned_volumes_dir = orphaned_volumes_dir
         self.rescues_dir = rescues_dir
+        self.limits_rescues = True
+        self.on_volumes_orphaned: Callable[[], Awaitable[object]] | None = None
         self.on_files_rescued: Callable[[list[Rescue]], None] = lambda _rescues: None
         self._metadata: Metadata = (("containerd-namespace", namespace),)
         self._channel = grpc.aio.insecure_channel(f"unix:{socket}", options=_CHANNEL_OPTIONS)

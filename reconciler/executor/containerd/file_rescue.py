@@ -42,6 +42,8 @@ MAX_HEALTH_CHANGES = 1001
 """The limit on recorded health changes. It is odd so that the last record means "healthy": all
 later writes then count as data.
 """
+RESCUE_DISK_DIVISOR = 4
+QUOTA_FAILURE = "rescues may use at most a quarter of the node's disk"
 SHORT_DISK_FAILURE = "the node's disk is short of space"
 _HEALTH_DIR = ".health"
 
@@ -59,7 +61,18 @@ def get_rescue_limit_bytes(total_bytes: int, free_bytes: int) -> int:
     reserve_bytes = min(total_bytes // DISK_RESERVE_DIVISOR, MAX_DISK_RESERVE_BYTES)
     if free_bytes < reserve_bytes:
         return 0
-    return reserve_bytes // 10 if free_bytes < 2 * reserve_bytes else total_bytes // 4
+    return (
+        reserve_bytes // 10
+        if free_bytes < 2 * reserve_bytes
+        else total_bytes // RESCUE_DISK_DIVISOR
+    )
+
+
+def describe_excess(used_bytes: int, total_bytes: int, free_bytes: int) -> str:
+    """Return why rescues of `used_bytes` cannot stay on a disk, or "" if they can."""
+    if used_bytes <= get_rescue_limit_bytes(total_bytes, free_bytes):
+        return ""
+    return QUOTA_FAILURE if used_bytes > total_bytes // RESCUE_DISK_DIVISOR else SHORT_DISK_FAILURE
 
 
 def record_health_change(
@@ -82,6 +95,11 @@ def record_health_change(
                 file.write(f" {time.time_ns() - round(ago_s * 1e9)}")
     except OSError as error:
         log.warning("file_rescue_failed", container=container_id, reason=str(error))
+
+
+def forget_health_changes(directory: Path) -> None:
+    """Delete the health records in a rescue directory, once the node has no containers."""
+    shutil.rmtree(directory / _HEALTH_DIR, ignore_errors=True)
 
 
 def _read_health_changes(path: Path) -> list[int]:
@@ -133,17 +151,26 @@ async def _search_and_keep(
     def search_and_keep() -> list[Rescue]:
         mounts = {resolve(mount.destination) for mount in list_recorded_mounts(record)}
         search = WrittenFileSearch(layers.directories, resolve(workdir), mounts, changes)
-        return list(keep_found_data(search, layers.directories[0], directory, template))
+        layer = layers.directories[0]
+        return list(
+            keep_found_data(search, layer, directory, template, is_limited=client.limits_rescues)
+        )
 
     if rescues := await asyncio.to_thread(search_and_keep):
         client.on_files_rescued(rescues)
 
 
 def keep_found_data(
-    search: WrittenFileSearch, layer: Path, directory: Path, template: Rescue
+    search: WrittenFileSearch,
+    layer: Path,
+    directory: Path,
+    template: Rescue,
+    *,
+    is_limited: bool = True,
 ) -> Iterator[Rescue]:
     """Move the data in a writable layer to `directory`, and yield a rescue for each part, also for
-    one that could not be kept. Their IDs are derived from that of `template`. Blocks.
+    one that could not be kept. Their IDs are derived from that of `template`. Unless
+    `is_limited`, data of any size is kept. Blocks.
     """
 
     def make_id(key: object) -> str:
@@ -162,8 +189,12 @@ def keep_found_data(
             has_database=data.has_database,
         )
         try:
-            _move_data(data, layer, directory, rescue)
-            log.info("files_rescued", id=rescue.id, path=rescue.path)
+            disk = shutil.disk_usage(layer)
+            if is_limited and (reason := describe_excess(data.bytes, disk.total, disk.free)):
+                rescue = record_failure(directory, rescue, reason)
+            else:
+                _move_data(data, layer, directory, rescue)
+                log.info("files_rescued", id=rescue.id, path=rescue.path)
         except OSError as error:
             reasons: dict[int | None, str] = {
                 errno.EXDEV: f"containerd's directory and {directory} are on different mounts",
@@ -179,9 +210,6 @@ def keep_found_data(
 
 
 def _move_data(data: DirectoryToRescue, layer: Path, directory: Path, rescue: Rescue) -> None:
-    disk = shutil.disk_usage(layer)
-    if data.bytes > get_rescue_limit_bytes(disk.total, disk.free):
-        raise OSError(errno.ENOSPC, SHORT_DISK_FAILURE)
     write_private_file(directory / rescue.id / METADATA_FILE, msgspec.json.encode(rescue))
     source = layer / data.path.relative_to("/")
     destination = directory / rescue.id / DATA_DIR

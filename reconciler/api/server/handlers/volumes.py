@@ -101,6 +101,7 @@ def _iter_orphan_rows(operations: VolumeOperations | None) -> Iterator[OrphanedV
             node=node,
             bytes=data.bytes,
             until=responses.format_rfc3339(data.until_ms),
+            rescue=isinstance(data, Rescue),
         )
 
 

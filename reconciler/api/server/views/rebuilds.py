@@ -19,6 +19,7 @@ from reconciler.plan.cluster_rebuild import (
     is_complete,
     list_data_mismatches,
 )
+from reconciler.plan.public_hosts import list_public_hosts
 
 
 def build_rebuild_response(
@@ -82,11 +83,7 @@ def _list_manual_steps(state: State, items: list[RebuildItem]) -> Iterator[str]:
         f"keep the machines of {state.restore.cluster} off: if they return, both clusters run its "
         "tasks and services"
     )
-    specs = filter(None, map(state.live_spec, state.services))
-    hosts = sorted(
-        {state.ui_settings.host, *(r.host for spec in specs for r in spec.routes)} - {""}
-    )
-    if hosts:
+    if hosts := list_public_hosts(state):
         addresses = sorted({parse_host(node.api) for node in state.nodes.values()})
         yield f"point the DNS records of {', '.join(hosts)} at {', '.join(addresses)}"
     if not list_restored_tokens(state):
