@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 
 from reconciler.errors import Unavailable
+from reconciler.executor.leader.rehearsal.simulation_fakes import OrderedDelay
 from reconciler.ledger.replicated_state import StateMachine
 from reconciler.raft.history_archive import SnapshotAndEntriesToReplay
 from reconciler.raft.settings_and_members import Membership, RaftSettings
@@ -43,6 +43,7 @@ class LogReplica:
         self.on_applied: Callable[[int], None] = lambda _: None
         self.on_leadership_changed: Callable[[bool, int], None] = lambda _leading, _term: None
         self._log, self._name, self._machine = log, settings.me.name, machine
+        self._commit_delay = OrderedDelay(COMMIT_DELAY_S)
         for index, entry in enumerate(log.entries, 1):
             machine.apply(index, entry)
 
@@ -61,7 +62,7 @@ class LogReplica:
     has_quorum = is_leader
 
     async def propose(self, command: bytes, timeout_s: float = 10.0) -> tuple[int, object]:
-        await asyncio.sleep(COMMIT_DELAY_S)
+        await self._commit_delay.wait()
         self._require_leadership()
         self._log.entries.append(command)
         index, results = len(self._log.entries), {}

@@ -28,6 +28,7 @@ from reconciler.executor.leader.container_start_request import (
 )
 from reconciler.executor.leader.control_loops import LeaderLoops
 from reconciler.executor.leader.rehearsal.simulation_fakes import (
+    OrderedDelay,
     RuntimeOperation,
     SimulatedAgentServer,
     SimulatedContainer,
@@ -122,12 +123,13 @@ class SimulatedRaftLog:
         self.term = 0
         self.leader = ""
         self.is_leader = False
+        self._commit_delay = OrderedDelay(COMMIT_LATENCY_S)
         self.commit_times_s: list[float] = []
 
     async def propose(self, command: bytes, _timeout_s: float) -> tuple[int, object]:
         """Commit a command after a short delay, apply it, and return its index and result."""
         term = self.term
-        await asyncio.sleep(COMMIT_LATENCY_S)
+        await self._commit_delay.wait()
         if not self.is_leader or term != self.term:
             raise Unavailable("cannot write to the simulated Raft log: another node is the leader")
         index = self._machine.state.index + 1

@@ -81,6 +81,23 @@ class SimulationStuckError(AssertionError):
     """Callbacks keep scheduling each other without virtual time advancing."""
 
 
+class OrderedDelay:
+    """A fixed delay whose waiters resume in the order of their arrival.
+
+    asyncio fires timers with equal deadlines in any order, and virtual time makes many equal.
+    """
+
+    def __init__(self, delay_s: float) -> None:
+        self._delay_s = delay_s
+        self._turn = asyncio.Lock()
+
+    async def wait(self) -> None:
+        loop = asyncio.get_running_loop()
+        due_s = loop.time() + self._delay_s
+        async with self._turn:
+            await asyncio.sleep(due_s - loop.time())
+
+
 class VirtualTimeEventLoop(base_events.BaseEventLoop):
     """A deterministic event loop on virtual time.
 
