@@ -42,7 +42,7 @@ from reconciler.net.netns import (
     run_network_command,
 )
 from reconciler.net.socket_handover import create_ipv4_socket_in_netns
-from reconciler.util.disk_limits import DISK_RESERVE_DIVISOR, MAX_DISK_RESERVE_BYTES
+from reconciler.util.disk_limits import compute_disk_reserve_bytes
 from reconciler.util.disposable_processes import start_disposable_process
 from reconciler.util.files import write_private_file
 from reconciler.util.processes import CGROUP_ROOT
@@ -653,7 +653,7 @@ def _read_boot_id() -> str:
 def _available_bytes(directory: Path) -> int:
     """Return the space that builds may use. As with images, a reserve stays free."""
     disk = shutil.disk_usage(directory)
-    return disk.free - min(disk.total // DISK_RESERVE_DIVISOR, MAX_DISK_RESERVE_BYTES)
+    return disk.free - compute_disk_reserve_bytes(disk.total)
 
 
 # -- the build network -----------------------------------------------------------------------------

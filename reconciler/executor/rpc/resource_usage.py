@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from reconciler.util.disk_limits import DISK_RESERVE_DIVISOR, MAX_DISK_RESERVE_BYTES
+from reconciler.util.disk_limits import DISK_RESERVE_DIVISOR, compute_disk_reserve_bytes
 from reconciler.versioned_structs import VersionedStruct, ignorable_by_older_nodes
 
 FULL_DISK_DIVISOR, MAX_FULL_DISK_BYTES, MAX_FULL_DISK_INODES = 100, 16 << 20, 128
@@ -92,9 +92,7 @@ class FileSystemUsage(VersionedStruct, frozen=True, kw_only=True):
 
     @property
     def _is_low_on_bytes(self) -> bool:
-        return self.free_bytes < min(
-            self.total_bytes // DISK_RESERVE_DIVISOR, MAX_DISK_RESERVE_BYTES
-        )
+        return self.free_bytes < compute_disk_reserve_bytes(self.total_bytes)
 
     @property
     def _has_no_bytes(self) -> bool:

@@ -13,7 +13,7 @@ import msgspec
 from reconciler.errors import MillError
 from reconciler.executor.storage.disk_usage import measure_free_bytes
 from reconciler.language.value_formatting import format_approximate_size
-from reconciler.util.disk_limits import DISK_RESERVE_DIVISOR, MAX_DISK_RESERVE_BYTES
+from reconciler.util.disk_limits import compute_disk_reserve_bytes
 
 
 class PushRejectedError(MillError):
@@ -59,7 +59,7 @@ class DiskSpaceGuard(msgspec.Struct, frozen=True):
 
     def _measure_spare_bytes(self) -> int:
         disk = shutil.disk_usage(self.directory)
-        return disk.free - min(disk.total // DISK_RESERVE_DIVISOR, MAX_DISK_RESERVE_BYTES)
+        return disk.free - compute_disk_reserve_bytes(disk.total)
 
     def disk_full_error(self) -> PushRejectedError:
         """Return the error that reports a lack of disk space."""

@@ -10,7 +10,7 @@ import os
 import shutil
 from pathlib import Path
 
-from reconciler.util.disk_limits import DISK_RESERVE_DIVISOR, MAX_DISK_RESERVE_BYTES
+from reconciler.util.disk_limits import MAX_DISK_RESERVE_BYTES, compute_disk_reserve_bytes
 
 MIN_FREE_BYTES = 512 << 20
 """On a small disk, this leaves room for the reserve and for the smallest build disk."""
@@ -33,9 +33,7 @@ def is_nearly_full(total_bytes: int, free_bytes: int) -> bool:
     """Return True if a disk has so little free space that the build cache and old logs must be
     deleted.
     """
-    return free_bytes < max(
-        2 * min(total_bytes // DISK_RESERVE_DIVISOR, MAX_DISK_RESERVE_BYTES), MIN_FREE_BYTES
-    )
+    return free_bytes < max(2 * compute_disk_reserve_bytes(total_bytes), MIN_FREE_BYTES)
 
 
 def is_low_on_space(total_bytes: int, free_bytes: int) -> bool:

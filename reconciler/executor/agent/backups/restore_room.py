@@ -13,7 +13,7 @@ from reconciler.errors import MillError
 from reconciler.executor.storage.disk_usage import measure_free_bytes
 from reconciler.executor.storage.mount_table import find_file_system
 from reconciler.language.value_formatting import format_approximate_size
-from reconciler.util.disk_limits import DISK_RESERVE_DIVISOR, MAX_DISK_RESERVE_BYTES
+from reconciler.util.disk_limits import DISK_RESERVE_DIVISOR, compute_disk_reserve_bytes
 
 T = TypeVar("T")
 
@@ -95,7 +95,7 @@ class RestoreRoomGuard:
 
 
 def _get_reserve_bytes(disk: os.statvfs_result) -> int:
-    return min(disk.f_blocks * disk.f_frsize // DISK_RESERVE_DIVISOR, MAX_DISK_RESERVE_BYTES)
+    return compute_disk_reserve_bytes(disk.f_blocks * disk.f_frsize)
 
 
 def _describe_shortage(directories: list[Path]) -> str:

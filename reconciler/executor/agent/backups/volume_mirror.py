@@ -20,7 +20,7 @@ from collections.abc import Container
 from pathlib import Path
 from typing import NamedTuple
 
-from reconciler.util.disk_limits import DISK_RESERVE_DIVISOR, MAX_DISK_RESERVE_BYTES
+from reconciler.util.disk_limits import DISK_RESERVE_DIVISOR, compute_disk_reserve_bytes
 
 CHUNK_BYTES = 4 << 20
 TIMESTAMP_RESOLUTION_NS = 20_000_000
@@ -226,9 +226,7 @@ class VolumeMirror:
     def _check_room(self, size_bytes: int) -> None:
         """Leave half of the disk's reserve, in bytes and in inodes."""
         disk = os.statvfs(self._target)
-        reserve_bytes = min(
-            disk.f_blocks * disk.f_frsize // DISK_RESERVE_DIVISOR, MAX_DISK_RESERVE_BYTES
-        )
+        reserve_bytes = compute_disk_reserve_bytes(disk.f_blocks * disk.f_frsize)
         if (
             disk.f_bavail * disk.f_frsize - size_bytes < reserve_bytes // 2
             or disk.f_favail < disk.f_files // DISK_RESERVE_DIVISOR // 2
