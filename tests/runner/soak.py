@@ -27,6 +27,8 @@ from tests.upgrade.versions import LAST_RELEASE_COMMIT
 Command = Sequence[str]
 MUTATION_SEED = int(time.time())
 """New for each run, because tests for earlier survivors spoil a draw."""
+MUTATION_BASE = os.environ.get("MILL_MUTATE_SINCE", LAST_RELEASE_COMMIT)
+"""A later commit leaves mechanical changes out of the draw."""
 FULL_SIZES = {
     "seeds": (10_000, "seeds"),
     "good-deploys": (1_000, "deploys"),
@@ -112,9 +114,7 @@ def build_parts(sizes: Mapping[str, int] = {}) -> dict[str, Sequence[Command]]:
             _module(f"tests.sim.whole.leaderless --seeds 0..{size['leaderless']}"),
             _pytest("", "tests/machines/leaderless.py"),
         ],
-        "mutation": [
-            _module(f"tests.mutation --since {LAST_RELEASE_COMMIT} --seed {MUTATION_SEED}")
-        ],
+        "mutation": [_module(f"tests.mutation --since {MUTATION_BASE} --seed {MUTATION_SEED}")],
         "growth": [_module("tests.sim.scale.growth")],
         "linearizability": [_module(f"tests.proof.rounds --rounds {size['linearizability']}")],
         "pushes": [_module(f"tests.proof.pushes {size['pushes']}")],
@@ -252,6 +252,8 @@ def describe_commit() -> str:
 
 
 def describe_size(name: str, sizes: Mapping[str, int]) -> str:
+    if name == "mutation":
+        return f"seed {MUTATION_SEED}, changes since `{MUTATION_BASE}`"
     if name not in FULL_SIZES:
         return "full"
     full, unit = FULL_SIZES[name]
@@ -263,11 +265,11 @@ def describe_size(name: str, sizes: Mapping[str, int]) -> str:
 
 def run_parts(
     parts: Mapping[str, Sequence[Command]],
-    on_result: Callable[[str, str], None] = lambda _name, _result: None,
+    on_result: Callable[[str, str, timedelta], None] = lambda *_: None,
 ) -> int:
     """Run the parts in order, print the summary and return the exit code.
 
-    `on_result` gets the name and result of each part that ran to its end.
+    `on_result` gets the name, result and duration of each part that ran to its end.
     """
     results = dict.fromkeys(parts, "not run")
     durations = dict.fromkeys(parts, timedelta())
@@ -278,7 +280,7 @@ def run_parts(
         durations[name] = timedelta(seconds=round(time.monotonic() - started_at))
         if results[name] == "interrupted":
             break
-        on_result(name, results[name])
+        on_result(name, results[name], durations[name])
     print(f"\nsoak tests of commit {describe_commit()}")
     for name, result in results.items():
         print(f"{name:18} {durations[name]}  {result}")
@@ -313,8 +315,8 @@ def main(arguments: list[str]) -> int:
         return 0
     commit = describe_commit()
 
-    def record(name: str, result: str) -> None:
-        last = PartResult(result, VERSION, commit, describe_size(name, sizes))
+    def record(name: str, result: str, duration: timedelta) -> None:
+        last = PartResult(result, VERSION, commit, describe_size(name, sizes), str(duration))
         record_result(ROOT, parts, name, last)
 
     commands = build_parts(sizes)

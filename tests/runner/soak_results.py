@@ -10,14 +10,15 @@ import msgspec
 
 RESULTS_FILE = Path("tests/runner/soak_results.json")
 PAGE = Path("docs/internals/proof.md")
-HEADING = "| part | last result | version | commit | size |\n|---|---|---|---|---|\n"
+HEADING = "| part | last result | version | commit | size | duration |\n|---|---|---|---|---|---|\n"
 
 
-class PartResult(msgspec.Struct, frozen=True):
+class PartResult(msgspec.Struct, frozen=True, omit_defaults=True):
     result: str
     version: str
     commit: str
     size: str
+    duration: str = ""
 
 
 def load_results(root: Path) -> dict[str, PartResult]:
@@ -31,11 +32,12 @@ def render_page(page: str, parts: Iterable[str], results: Mapping[str, PartResul
     for name in parts:
         if last := results.get(name):
             result = last.result if last.result == "passed" else f"**{last.result}**"
-            table += f"| `{name}` | {result} | {last.version} | `{last.commit}` | {last.size} |\n"
+            table += f"| `{name}` | {result} | {last.version} | `{last.commit}` | {last.size} |"
+            table += f" {last.duration or '-'} |\n"
         else:
             missing.append(f"`{name}`")
     if missing:
-        table += f"| {', '.join(missing)} | **no recorded run** | | | |\n"
+        table += f"| {', '.join(missing)} | **no recorded run** | | | | |\n"
     before, after = re.split(rf"{re.escape(HEADING)}(?:\|.*\n)*", page)
     return before + table + after
 

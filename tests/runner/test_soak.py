@@ -134,16 +134,21 @@ def test_table_shows_the_last_result_and_the_parts_that_never_ran(tmp_path):
         (tmp_path / path).write_text(text)
     commands = {"a": [["true"]], "b": [["true"]]}
 
-    def record(name, result):
-        record_result(tmp_path, "abcd", name, PartResult(result, "1.0", "abc", "full"))
+    durations = {}
+
+    def record(name, result, duration):
+        durations[name] = str(duration)
+        record_result(
+            tmp_path, "abcd", name, PartResult(result, "1.0", "abc", "full", str(duration))
+        )
 
     run_parts(commands, record)
     run_parts({"b": [["false"]]}, record)
     assert (tmp_path / PAGE).read_text() == (
         f"before\n{HEADING}"
-        "| `a` | passed | 1.0 | `abc` | full |\n"
-        "| `b` | **failed with exit code 1** | 1.0 | `abc` | full |\n"
-        "| `c`, `d` | **no recorded run** | | | |\n"
+        f"| `a` | passed | 1.0 | `abc` | full | {durations['a']} |\n"
+        f"| `b` | **failed with exit code 1** | 1.0 | `abc` | full | {durations['b']} |\n"
+        "| `c`, `d` | **no recorded run** | | | | |\n"
         "\nafter\n"
     )
 
