@@ -34,6 +34,7 @@ from reconciler.plan.restart_policy import (
     get_start_deadline_ms,
     needs_fresh_root,
 )
+from reconciler.plan.stop_first import list_leftover_replicas
 from reconciler.plan.upgraded_data_advice import advise_on_service_left_down
 from reconciler.plan.volumes import start_blocked_reason
 from reconciler.util.containment import contain
@@ -153,6 +154,7 @@ def evaluate_service_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
                 or available + _count_planned_gaps(state, spec, allocs, now_ms) >= desired
             ):
                 continue
+            leftovers = list_leftover_replicas(state, name)
             if lost_node := _find_lost_node(state, allocs, live):
                 cause = f"node:{lost_node}"
             reason, hint = start_blocked_reason(state, spec) if not live else ("", "")
@@ -165,7 +167,11 @@ def evaluate_service_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
                     if restoring[name]
                     else "it then starts automatically"
                 )
-            if not reason and len(live) < desired and placement_checks < MAX_PLACEMENT_CHECKS:
+            if (
+                not reason
+                and len(live) + len(leftovers) < desired
+                and placement_checks < MAX_PLACEMENT_CHECKS
+            ):
                 placement_checks += 1
                 shortage = _find_capacity_shortage(state, service, spec)
                 if shortage is not None:
@@ -191,7 +197,7 @@ def evaluate_service_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
                 name,
                 spec,
                 state,
-                healthy,
+                min(healthy + len(leftovers), desired - 1),
                 desired,
                 cause=cause,
                 reason=reason,

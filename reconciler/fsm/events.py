@@ -145,6 +145,7 @@ class DeployWarningEvent(ImmutableRecord, frozen=True, tag_field="phase", tag="w
 
     message: str
     worker_run: str = ignorable_by_older_nodes("")
+    killed_service: str = ignorable_by_older_nodes("")
 
 
 class DeploySucceededEvent(ImmutableRecord, frozen=True, tag_field="phase", tag="done"):

@@ -475,6 +475,8 @@ class ServiceChange(
     """For a built image, the hash of the spec without the inputs of the build."""
     watch_without_standby: bool = added_in_format(12, False)
     """Stop the old allocations at the commit, because a worker on standby would go on working."""
+    stops_first: bool = added_in_format(19, False)
+    """Stop each replica before its replacement starts, in a rolling update or in its revert."""
     rejected_containers: tuple[RejectedContainers, ...] | None = ignorable_by_older_nodes(None)
     """The service's whole list after this change, or None to leave the list as it is."""
 
@@ -992,6 +994,8 @@ class Deploy(ImmutableRecord, frozen=True, kw_only=True):
     """When the watch passed; 0 if it did not, or an older format could not record it."""
     migrations_run: tuple[str, ...] = ignorable_by_older_nodes(())
     """The tasks that it ran before it failed. Older versions recorded only a warning for each."""
+    killed_services: tuple[str, ...] = ignorable_by_older_nodes(())
+    """The services whose previous version ran out of memory during the deploy."""
     workers_run: tuple[str, ...] = ignorable_by_older_nodes(())
     """The workers that the deploy started before it failed, which may have taken jobs."""
     hotfixes: tuple[HotfixRecord, ...] = ignorable_by_older_nodes(())

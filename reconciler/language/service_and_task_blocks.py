@@ -234,6 +234,7 @@ SERVICE_SCHEMA = BlockSchema(
             "strategy", make_choice_parser("auto", "surge", "rolling", "recreate"), '"surge"'
         ),
         "max_parallel": AttributeSchema("max_parallel", make_integer_parser(1, MAX_REPLICAS), "2"),
+        "max_unavailable": AttributeSchema("max_unavailable", make_integer_parser(0, 1), "1"),
         "singleton": AttributeSchema("singleton", read_bool, "true", value_formatting.format_bool),
         "bake": AttributeSchema(
             "bake_ms", read_duration_ms, '"5s"', value_formatting.format_duration

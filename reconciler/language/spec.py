@@ -554,6 +554,7 @@ class ServiceSpec(Workload, frozen=True, forbid_unknown_fields=True, kw_only=Tru
     standby: bool = added_in_format(16, True)
     upgrade: UpgradeSpec | None = added_in_format(17, None)
     disposable_paths: tuple[str, ...] = added_in_format(18, ())
+    max_unavailable: int = added_in_format(19, 0)
     restored_probe_host: str | None = added_in_format(19, None)
     """The probe's `Host` after a rollback that kept newer routes; never set by a manifest. Unlike a
     health setting, it makes no version, so the commit with the revert restarts nothing."""
@@ -860,6 +861,7 @@ def _container_settings(spec: ServiceSpec) -> ServiceSpec:
         depends_on=(),
         strategy="auto",
         max_parallel=1,
+        max_unavailable=0,
         singleton=False,
         bake_ms=0,
         stop_timeout_ms=0,

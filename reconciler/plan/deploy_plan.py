@@ -78,11 +78,13 @@ from reconciler.plan.resource_reservations import (
 from reconciler.plan.rollout_strategy import (
     PlannedWatch,
     StrategyChoice,
+    allows_unavailable_replica,
     candidate_rollout_strategies,
     finalize_rollout_strategy,
     plan_post_deploy_watches,
 )
 from reconciler.plan.same_version import hash_built_spec
+from reconciler.plan.stop_first import list_leftover_replicas
 from reconciler.plan.tasks import (
     DesiredTask,
     TaskDiff,
@@ -259,7 +261,9 @@ def make_deploy_plan(
     volume_handovers = find_volume_transfers_between_services(
         after, pre_deploy_tasks(task_diffs), state
     )
-    placement = _place_services(diffs, live, state, strategy, volume_handovers, owner, suspects)
+    placement = _place_services(
+        diffs, live, state, strategy, volume_handovers, owner, suspects, is_rollback=is_rollback
+    )
     slots = placement.slots
     choices = {
         change_diff.service: finalize_rollout_strategy(
@@ -374,12 +378,20 @@ def place_change_again(
     )
     live = live_allocations(state, {name})
     strategy = cast(Strategy, change.strategy)
-    placement = _place_services((diff,), live, state, strategy, (), change.owner, suspects)
+    placement = _place_services(
+        (diff,), live, state, strategy, (), change.owner, suspects, is_rollback=change.stops_first
+    )
     slots = placement.slots.get(name, ())
     choice = finalize_rollout_strategy(
         diff, placement.strategies.get(name, "surge"), slots, live.get(name, ())
     )
-    return replace(change, slots=slots, strategy=choice.strategy, batch=choice.batch)
+    return replace(
+        change,
+        slots=slots,
+        strategy=choice.strategy,
+        batch=choice.batch,
+        stops_first=choice.stops_first,
+    )
 
 
 def _place_services(
@@ -390,6 +402,8 @@ def _place_services(
     volume_handovers: Sequence[VolumeTransferBetweenServices],
     owner: str,
     suspects: Collection[str],
+    *,
+    is_rollback: bool,
 ) -> PlacementResult:
     starting = [
         change_diff.spec
@@ -428,6 +442,10 @@ def _place_services(
             if change_diff.action == "create" and change_diff.service in before
             else candidate_rollout_strategies(change_diff, strategy, givers),
             batch=change_diff.spec.max_parallel,
+            leftovers=tuple(
+                ReplicaBeingReplaced(a.slot, a.node, resource_usage_of(state, a))
+                for a in list_leftover_replicas(state, change_diff.service)
+            ),
         )
         for change_diff in diffs
         if change_diff.spec is not None and change_diff.action in ("create", "update")
@@ -443,16 +461,16 @@ def _place_services(
     requests = [_guarantee_kept_replicas(request, reservations, state) for request in requests]
     nodes_by_digest = nodes_by_image_digest(state)
     placement = place_replicas(requests, nodes, reservations, nodes_by_digest, suspects)
-    if placement.shortages and any(len(request.strategies) > 1 for request in requests):
-        # A service that could surge may have taken capacity that others need even to roll.
-        fallback = place_replicas(
-            [replace(request, strategies=request.strategies[-1:]) for request in requests],
-            nodes,
-            reservations,
-            nodes_by_digest,
-            suspects,
-        )
-        placement = placement if fallback.shortages else fallback
+    may_stop_first = {
+        diff.service
+        for diff in diffs
+        if allows_unavailable_replica(diff.spec, diff.old if is_rollback else None)
+    }
+    if placement.shortages:
+        for attempt in _list_fallback_requests(requests, may_stop_first):
+            fallback = place_replicas(attempt, nodes, reservations, nodes_by_digest, suspects)
+            if not fallback.shortages:
+                return fallback
     elif state.oldest_watched_deploy_id:  # spare the standbys if an equally good placement exists
         with_standbys = reservations_by_node(
             state, count_previews=is_preview_workload(*(change_diff.spec for change_diff in diffs))
@@ -469,9 +487,39 @@ def _place_services(
     if placement.shortages:
         _check_node_availability(placement.shortages, {spec.name: spec for spec in starting}, state)
         raise InsufficientCapacityError(
-            placement.shortages, _capacity_hint(requests, placement.shortages, state, owner)
+            placement.shortages,
+            _capacity_hint(requests, placement.shortages, state, owner, may_stop_first),
         )
     return placement
+
+
+def _list_fallback_requests(
+    requests: list[PlacementRequest], may_stop_first: Set[str]
+) -> list[list[PlacementRequest]]:
+    """Return the variants of `requests` to try after a shortage, the least disruptive first."""
+
+    def allow_stopping_first(request: PlacementRequest) -> PlacementRequest:
+        is_possible = "rolling" in request.strategies and request.replaces_several_replicas
+        if is_possible and request.service in may_stop_first:
+            return replace(request, strategies=(*request.strategies, "stop_first"))
+        return request
+
+    def keep_last_strategy(request: PlacementRequest) -> PlacementRequest:
+        # A service that could surge may have taken capacity that others need even to roll.
+        return replace(request, strategies=request.strategies[-1:])
+
+    frugal = list(map(keep_last_strategy, requests))
+    stopping = list(map(allow_stopping_first, requests))
+    variants = [requests]
+    for variant in (
+        frugal,
+        stopping,
+        list(map(allow_stopping_first, frugal)),
+        list(map(keep_last_strategy, stopping)),
+    ):
+        if variant not in variants:
+            variants.append(variant)
+    return variants[1:]
 
 
 def _guarantee_kept_replicas(
@@ -580,6 +628,7 @@ def _capacity_hint(
     shortages: tuple[CapacityShortage, ...],
     state: State,
     owner: str = MANUAL_OWNER,
+    may_stop_first: Set[str] = frozenset(),
 ) -> str:
     """Return a hint on how to free capacity. The usual surprise is that old and new containers run
     at the same time.
@@ -596,9 +645,19 @@ def _capacity_hint(
         )
     elif any("rolling" in request.strategies for request in unplaced):
         hint = (
-            f"there is no capacity for even one extra container; {choose.format('recreate')} to "
-            f"stop the old ones first, which causes downtime. Or {hint}"
+            f"{choose.format('recreate')} to stop the old ones first, which causes downtime. "
+            f"Or {hint}"
         )
+        if replicated := ", ".join(
+            request.service
+            for request in unplaced
+            if request.replaces_several_replicas and request.service not in may_stop_first
+        ):
+            hint = (
+                f"set max_unavailable = 1 in {replicated} to stop and replace one replica at a "
+                f"time, or {hint}"
+            )
+        hint = f"there is no capacity for even one extra container; {hint}"
     stopping = sum(alloc.status == "stopping" for alloc in state.allocations.values())
     if stopping:
         hint = f"{stopping} allocations are still stopping: try again in a moment. Or {hint}"
@@ -632,6 +691,7 @@ def _to_service_change(
         diverged=change_diff.diverged,
         keeps_hotfix_if_digest=change_diff.keeps_hotfix_if_digest,
         batch=choice.batch,
+        stops_first=choice.stops_first,
         watch_ms=watch.period_ms,
         watch_without_standby=watch.without_standby,
         built_spec_hash=built_spec_hash,

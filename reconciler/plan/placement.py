@@ -26,7 +26,7 @@ from reconciler.plan.resource_reservations import (
     add_resource_usage,
     max_resource_usage,
 )
-from reconciler.plan.rollout_strategy import RolloutStrategy
+from reconciler.plan.rollout_strategy import PlacementStrategy
 
 MAX_SHORTAGES = 50
 """The maximum number of shortages to report; each one costs a scan of all nodes."""
@@ -65,6 +65,7 @@ class PlacementRequest(msgspec.Struct, frozen=True):
       once.
     - `per_node`: place at most one replica on each node.
     - `default_cpu_milli`: the part of `cpu_milli` that no manifest states.
+    - `leftovers`: the replicas that a failed deploy has left in service. `stop_first` frees them.
     """
 
     service: str
@@ -75,10 +76,19 @@ class PlacementRequest(msgspec.Struct, frozen=True):
     existing: tuple[ExistingReplica, ...] = ()
     allowed_nodes: frozenset[str] | None = None
     old: tuple[ReplicaBeingReplaced, ...] = ()
-    strategies: tuple[RolloutStrategy, ...] = ("surge",)
+    strategies: tuple[PlacementStrategy, ...] = ("surge",)
     batch: int = 1
     per_node: bool = False
     default_cpu_milli: int = 0
+    leftovers: tuple[ReplicaBeingReplaced, ...] = ()
+
+    @property
+    def replaces_several_replicas(self) -> bool:
+        return self.replicas > 1 and len(self.old) + len(self.leftovers) > 1
+
+    @property
+    def replica_usage(self) -> ResourceUsage:
+        return self.guaranteed_cpu_milli, self.default_cpu_milli, self.memory_bytes, 1
 
     @property
     def guaranteed_cpu_milli(self) -> int:
@@ -119,7 +129,7 @@ class PlacementResult(msgspec.Struct, frozen=True):
     """
 
     slots: dict[str, tuple[ReplicaSlot, ...]]
-    strategies: dict[str, RolloutStrategy] = msgspec.field(default_factory=dict)
+    strategies: dict[str, PlacementStrategy] = msgspec.field(default_factory=dict)
     shortages: tuple[CapacityShortage, ...] = ()
 
     def count_replicas_on(self, nodes: Collection[str]) -> int:
@@ -157,7 +167,7 @@ def _place_in_pool(
     nodes_by_digest: Mapping[str, frozenset[str]],
 ) -> PlacementResult:
     slots: dict[str, tuple[ReplicaSlot, ...]] = {}
-    strategies: dict[str, RolloutStrategy] = {}
+    strategies: dict[str, PlacementStrategy] = {}
     shortages: list[CapacityShortage] = []
     for request in sorted(requests, key=pool.largest_request_first_sort_key):
         retained = select_replicas_to_keep(request)
@@ -224,7 +234,7 @@ def select_replicas_to_keep(request: PlacementRequest) -> tuple[ExistingReplica,
 def _reserve_nodes(
     pool: NodePool,
     request: PlacementRequest,
-    strategy: RolloutStrategy,
+    strategy: PlacementStrategy,
     retained: tuple[ExistingReplica, ...],
     nodes_with_image: frozenset[str],
 ) -> list[str] | CapacityShortage:
@@ -236,6 +246,8 @@ def _reserve_nodes(
             Counter(s.node for s in retained),
             nodes_with_image,
         )
+    if strategy == "stop_first":
+        return _reserve_capacity_in_place(pool, request, nodes_with_image)
     return reserve_capacity_per_rollout_step(pool, request, strategy, nodes_with_image)
 
 
@@ -571,17 +583,48 @@ def reserve_capacity_per_rollout_step(
     return node_names
 
 
+def _reserve_capacity_in_place(
+    pool: NodePool, request: PlacementRequest, nodes_with_image: frozenset[str]
+) -> list[str] | CapacityShortage:
+    """Put each new replica in the place of its slot's old one, or else into free capacity.
+
+    No slot uses capacity that another slot frees, because health decides their order only later.
+    If the replicas do not fit, reserve nothing and return the shortage.
+    """
+    replicas_per_node: Counter[str] = Counter()
+    node_by_slot: dict[int, str] = {}
+    growth: list[tuple[str, ResourceUsage]] = []
+    for old in (*request.old, *request.leftovers):
+        if old.slot >= request.replicas or old.slot in node_by_slot:
+            continue
+        if request.allowed_nodes is not None and old.node not in request.allowed_nodes:
+            continue
+        pool.adjust_node_usage(old.node, add_resource_usage(NO_USAGE, old.usage, -1))
+        in_place = msgspec.structs.replace(request, allowed_nodes=frozenset({old.node}))
+        placed = pool.reserve_replicas(in_place, 1, replicas_per_node, nodes_with_image)
+        if isinstance(placed, CapacityShortage):
+            pool.adjust_node_usage(old.node, old.usage)
+            continue
+        peak = max_resource_usage(old.usage, request.replica_usage)
+        pool.adjust_node_usage(old.node, add_resource_usage(peak, request.replica_usage, -1))
+        growth.append((old.node, add_resource_usage(peak, old.usage, -1)))
+        node_by_slot[old.slot] = old.node
+    other_slots = [slot for slot in range(request.replicas) if slot not in node_by_slot]
+    placed = pool.reserve_replicas(request, len(other_slots), replicas_per_node, nodes_with_image)
+    if isinstance(placed, CapacityShortage):
+        for node, usage in growth:
+            pool.adjust_node_usage(node, add_resource_usage(NO_USAGE, usage, -1))
+        return placed
+    node_by_slot.update(zip(other_slots, placed, strict=True))
+    return [node_by_slot[slot] for slot in range(request.replicas)]
+
+
 class _RolloutUsage:
     """A service's current and peak resource usage on each node during a simulated rollout."""
 
     def __init__(self, pool: NodePool, request: PlacementRequest) -> None:
         self._pool = pool
-        self._replica_size: ResourceUsage = (
-            request.guaranteed_cpu_milli,
-            request.default_cpu_milli,
-            request.memory_bytes,
-            1,
-        )
+        self._replica_size = request.replica_usage
         self._current: dict[str, ResourceUsage] = {}
         for old in request.old:
             self._add(old.node, old.usage)

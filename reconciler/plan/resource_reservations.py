@@ -302,7 +302,9 @@ class RolloutReservation:
             return  # stopped before it ever started
         if alloc.deploy == self._deploy.id:
             self._node_by_slot[alloc.slot] = alloc.node
-        elif alloc.revision == self._change.from_revision:
+        elif alloc.revision == self._change.from_revision or (
+            self._change.stops_first and alloc.is_routed_early
+        ):
             self._record_old_alloc(alloc)
         else:  # left over from an earlier failed deploy; no step waits for it to stop
             self._leftover_usage[alloc.node] = add_resource_usage(
@@ -337,10 +339,10 @@ class RolloutReservation:
             for number in batch:
                 if self._spec and not slots[number].keep:
                     node = self._node_by_slot.get(number, slots[number].node)
-                    replica_size = _replica_usage(self._spec)
+                    replica_size = self._compute_added_usage(self._spec, number, node)
                     current[node] = add_resource_usage(current.get(node, NO_USAGE), replica_size)
                     peak[node] = max_resource_usage(peak.get(node, NO_USAGE), current[node])
-            for number in batch if rolling else ():
+            for number in batch if rolling and not self._change.stops_first else ():
                 if number in self._old_by_slot and not slots[number].keep:
                     old = self._old_by_slot[number]
                     current[old.node] = add_resource_usage(
@@ -349,6 +351,15 @@ class RolloutReservation:
         for node, leftover in self._leftover_usage.items():
             peak[node] = add_resource_usage(peak.get(node, NO_USAGE), leftover)
         yield from sorted(peak.items())
+
+    def _compute_added_usage(self, spec: ServiceSpec, slot: int, node: str) -> ResourceUsage:
+        """Return a new replica's usage, less that of an old one which stops first on its node."""
+        usage = _replica_usage(spec)
+        old = self._old_by_slot.get(slot)
+        if self._change.stops_first and old is not None and old.node == node:
+            growth = add_resource_usage(usage, resource_usage_of(self._state, old), -1)
+            return max_resource_usage(growth, NO_USAGE)
+        return usage
 
     def _record_old_alloc(self, alloc: Allocation) -> None:
         """Record the newest old allocation of each slot, which is the one that a

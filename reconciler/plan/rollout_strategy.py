@@ -32,6 +32,8 @@ if TYPE_CHECKING:
     from reconciler.plan.volumes import VolumeTransferBetweenServices
 
 RolloutStrategy = Literal["surge", "rolling", "recreate"]
+PlacementStrategy = Literal[RolloutStrategy, "stop_first"]
+"""`stop_first` is a rolling update without spare capacity. It is stored and shown as `rolling`."""
 WATCH_RESULT_FORMAT = 12
 """The first data format that extends a watch, records why it ended, and watches workers."""
 
@@ -46,6 +48,7 @@ class StrategyChoice(msgspec.Struct, frozen=True):
     strategy: RolloutStrategy | Literal[""] = ""
     reason: str = ""
     batch: int = 0
+    stops_first: bool = False
 
 
 def candidate_rollout_strategies(
@@ -69,9 +72,14 @@ def candidate_rollout_strategies(
     return ("surge", "rolling") if requested == "auto" else (requested,)
 
 
+def allows_unavailable_replica(*specs: ServiceSpec | None) -> bool:
+    """Return True if any of these versions of a service sets `max_unavailable`."""
+    return any(spec.max_unavailable for spec in specs if spec)
+
+
 def finalize_rollout_strategy(
     diff: ServiceDiff,
-    strategy: RolloutStrategy,
+    strategy: PlacementStrategy,
     slots: Sequence[ReplicaSlot],
     live: Sequence[Allocation],
     override: Strategy | None = None,
@@ -110,6 +118,9 @@ def finalize_rollout_strategy(
         return StrategyChoice(
             "recreate", _recreate_reason(diff, override), max(1, len(slots), len(live))
         )
+    if strategy == "stop_first":
+        reason = "there is no spare capacity, so `max_unavailable` stops 1 old container at a time"
+        return StrategyChoice("rolling", reason, 1, stops_first=True)
     at_a_time = f"{diff.spec.max_parallel} at a time"
     is_requested = (override or diff.spec.strategy) == "rolling"
     return StrategyChoice(
@@ -342,6 +353,12 @@ def _plan_service_revert(
         owner=previous.owner,
         diverged=previous.diverged,
         slots=tuple(kept_slots.get(number, ReplicaSlot("")) for number in range(replicas)),
+        stops_first=change.strategy == "rolling"
+        and replicas > 1
+        and len(change.slots) > 1
+        and allows_unavailable_replica(
+            state.specs[revision.spec_hash], state.live_spec(change.service)
+        ),
     )
 
 

@@ -45,6 +45,7 @@ def normalize_spec(spec: Workload) -> Workload:
         depends_on=(),
         strategy="auto",
         max_parallel=1,
+        max_unavailable=0,
         bake_ms=0,
         stop_timeout_ms=0,
         watch_ms=0,

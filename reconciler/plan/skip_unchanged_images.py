@@ -179,6 +179,7 @@ def _as_unchanged(state: State, change: ServiceChange) -> ServiceChange:
         slots=(),
         strategy="",
         batch=0,
+        stops_first=False,
         watch_ms=0,
         rollback_revision=0,
         diverged=change.diverged and service.diverged,
@@ -209,6 +210,7 @@ def _place_on_running_containers(
             slots=new.slots,
             strategy=new.strategy,
             batch=new.batch,
+            stops_first=new.stops_first,
             secrets=new.secrets,
             watch_ms=0,
         )

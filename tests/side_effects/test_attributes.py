@@ -81,6 +81,7 @@ ROWS = {
         **SHARED_ROWS,
         "port": Row("port,env", old="port = 80"),
         **repeat_row("replicas per_node", Row(effect=SCALED)),
+        "max_unavailable": Row(),
         **repeat_row("aliases strategy max_parallel singleton bake watch stop_timeout", Row()),
         "depends_on": Row(new='depends_on = ["api"]'),
         "standby": Row(),

@@ -39,5 +39,6 @@ class ProgressEventData(msgspec.Struct, frozen=True, kw_only=True):
     task: str = ""
     run: str = ""
     worker_run: str = ""
+    killed_service: str = ""
     waits_for: str = msgspec.field(name="for", default="")
     problem: Problem | None = None

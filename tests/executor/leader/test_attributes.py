@@ -35,6 +35,7 @@ READ_BY = {
     "service.depends_on": "plan/deploy_plan.py",
     "service.strategy": "plan/rollout_strategy.py",
     "service.max_parallel": "plan/rollout_strategy.py",
+    "service.max_unavailable": "plan/rollout_strategy.py",
     "service.watch": "plan/rollout_strategy.py",
     "service.disposable_paths": "executor/leader/volumes/rescue_advice.py",
     "service.standby": "plan/rollout_strategy.py",

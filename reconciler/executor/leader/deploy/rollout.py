@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable
 
 import msgspec
 
@@ -28,6 +28,7 @@ from reconciler.executor.leader.deploy.stage_context import (
     NodeFaultError,
 )
 from reconciler.executor.leader.deploy_warnings import add_lasting_warning, has_warned
+from reconciler.executor.leader.lifecycle.leftover_replicas import is_recorded_health_confirmed
 from reconciler.executor.leader.tasks.controller import DeployTaskRunner
 from reconciler.executor.rpc.messages import AllocReport, ProbeRequest
 from reconciler.fsm import commands as c
@@ -49,6 +50,7 @@ from reconciler.plan.first_starts import (
     list_warnings_about_reuse,
 )
 from reconciler.plan.missing_containers import describe_missing_container
+from reconciler.plan.stop_first import select_slot_to_stop
 from reconciler.plan.volumes import (
     VolumeTransferBetweenServices,
     find_volume_transfers_between_services,
@@ -231,7 +233,7 @@ class ContainerStartStage(msgspec.Struct):
                 for number in slots:
                     group.create_task(self._fill_slot(change, number, replicas))
 
-            await _STRATEGIES[change.strategy if change.batch else "surge"](
+            await _select_rollout(change)(
                 ServiceRollout(self.ctx, change, numbers, replicas, start_slots)
             )
             if numbers and change.service not in self.ctx.current_deploy_record.healthy:
@@ -514,6 +516,9 @@ class ContainerStartStage(msgspec.Struct):
             )
         # A rolling deploy's replica shares the load that had already made the old version slow.
         was_slow = alloc.service in self.ctx.current_deploy_record.unhealthy_at_start
+        change = self.ctx.current_deploy_record.find_service_change(alloc.service)
+        if change is not None and change.stops_first and alloc.is_routed_early:
+            was_slow = True  # it also carries the load of the replica that has stopped
         if current == "sick" and alloc.status == "healthy" and not (report.is_busy and was_slow):
             raise self._alloc_failure_error(
                 alloc, report, f"{label} became unhealthy: {report.detail}"
@@ -752,7 +757,11 @@ class ServiceRollout(msgspec.Struct, frozen=True):
             not self.is_old_allocs_stop_requested(slots)
             and not await self.ctx.try_propose_command(
                 c.StopOldReplicas(
-                    self.ctx.deploy_id, self.change.service, tuple(slots), records_time=True
+                    self.ctx.deploy_id,
+                    self.change.service,
+                    tuple(slots),
+                    records_time=True,
+                    precedes_replacement=self.change.stops_first,
                 )
             )
             and not self.is_old_allocs_stop_requested(slots)
@@ -767,6 +776,30 @@ class ServiceRollout(msgspec.Struct, frozen=True):
         else:  # Two versions must never run at once.
             await self.ctx.ledger.wait_until(lambda state: not list_remaining(state))
         return True
+
+    async def vacate_next_slot(self, slots: Collection[int]) -> int:
+        """Stop the old replica in one of `slots`, once it can be spared, and return its slot."""
+        service = self.change.service
+        while True:
+            state = self.ctx.ledger.state
+            next_report = self.ctx.agents.event_for_next_report
+            # The slots of a previous leader come first, in its order.
+            vacated = self.ctx.current_deploy_record.vacated
+            slot = next((n for name, n in vacated if name == service and n in slots), None)
+            if slot is None and is_recorded_health_confirmed(state, self.ctx.agents, service):
+                slot = select_slot_to_stop(state.active_allocs_of_service(service), slots)
+            if slot is not None and await self.stop_old_allocs_in_slots([slot]):
+                return slot
+            await self.ctx.agents.wait_for_change(state, next_report, POLL_INTERVAL_S)
+
+    async def route_once_stable(self, slot: int) -> None:
+        """Give traffic to the new replica of a vacated slot, after its bake time."""
+        service = self.change.service
+        while not ((alloc := self.ctx.alloc_for_slot(service, slot)) and alloc.is_routed_early):
+            await self.wait_until_stable([slot])
+            await self.ctx.try_propose_command(
+                c.StopOldReplicas(self.ctx.deploy_id, service, (slot,))
+            )
 
     async def stop_all_old_allocs(self) -> None:
         """Stop all old allocations of the service, and wait until they have stopped."""
@@ -820,6 +853,17 @@ async def roll_out_rolling(rollout: ServiceRollout) -> None:
             await rollout.wait_until_stable(batch)
 
 
+async def roll_out_stopping_first(rollout: ServiceRollout) -> None:
+    """Stop and replace one replica at a time. `leftover_replicas.py` undoes that likewise."""
+    replaced: set[int] = set()
+    while remaining := set(rollout.slots) - replaced:
+        slot = await rollout.vacate_next_slot(remaining)
+        rollout.start_slots([slot])
+        await rollout.route_once_stable(slot)
+        replaced.add(slot)
+        await rollout.replicas.wait_until_healthy(replaced)
+
+
 # Recreate: after the images are pulled, the old replicas stop, then the new ones start. Two
 # versions never run at once.
 #
@@ -835,4 +879,9 @@ async def roll_out_recreate(rollout: ServiceRollout) -> None:
     await roll_out_surge(rollout)
 
 
-_STRATEGIES = {"surge": roll_out_surge, "rolling": roll_out_rolling, "recreate": roll_out_recreate}
+def _select_rollout(change: ServiceChange) -> Callable[[ServiceRollout], Awaitable[None]]:
+    if not change.batch:
+        return roll_out_surge
+    if change.strategy == "recreate":
+        return roll_out_recreate
+    return roll_out_stopping_first if change.stops_first else roll_out_rolling

@@ -32,6 +32,7 @@ from reconciler.executor.leader.lifecycle.container_fault_events import (
 )
 from reconciler.executor.leader.lifecycle.control_loop_pacing import delay_between_loop_iterations_s
 from reconciler.executor.leader.lifecycle.healing_worklist import HealingWorklist
+from reconciler.executor.leader.lifecycle.leftover_replicas import find_leftover_in_the_way
 from reconciler.executor.leader.lifecycle.replica_eviction import ReplicaEvictor
 from reconciler.executor.leader.nodes.status_commands import (
     build_down_command,
@@ -74,6 +75,7 @@ from reconciler.plan.restore_placement import (
 )
 from reconciler.plan.rollout_strategy import old_allocs_kept_for_revert
 from reconciler.plan.serving import select_unhealthy_routing
+from reconciler.plan.stop_first import list_leftover_replicas
 from reconciler.plan.stored_reasons import is_program_failure
 from reconciler.plan.volumes import (
     is_volume_restored_for_running_deploy,
@@ -466,7 +468,9 @@ class AllocHealingController(msgspec.Struct):
             self._worklist.services.discard(name)
         if not vacant or is_image_awaiting_restore(state, revision.digest):
             return True
-        for slot, allowed in vacant:
+        # Free capacity goes to the slots in which nothing serves.
+        covered = {alloc.slot for alloc in list_leftover_replicas(state, name)}
+        for slot, allowed in sorted(vacant, key=lambda vacancy: vacancy[0] in covered):
             if (
                 healing_blocked_reason(state, name, slot)
                 or is_volume_used_by_rolling_back_deploy(state, spec)
@@ -492,6 +496,8 @@ class AllocHealingController(msgspec.Struct):
                         if standby.node == node_without_standbys:
                             await self.ledger.propose_command(make_standby_stop(standby))
                             return False
+                if slot in covered and await self._stop_leftover_in_the_way(name):
+                    return True
                 continue
             await self.ledger.propose_command(
                 c.ScheduleAlloc(
@@ -504,6 +510,12 @@ class AllocHealingController(msgspec.Struct):
             )
             state = self.ledger.state
         return True
+
+    async def _stop_leftover_in_the_way(self, service: str) -> bool:
+        alloc = find_leftover_in_the_way(self.ledger.state, self.agents, service)
+        if alloc is not None:
+            await self._set_status(alloc, "stopping")
+        return alloc is not None
 
     async def _stop_temporary_replacements(self) -> None:
         """Stop the new-version allocations that kept serving traffic while a failed deploy rolled
@@ -525,6 +537,10 @@ class AllocHealingController(msgspec.Struct):
                     "sick",
                     "ended",
                 )
+                if report is not None and report.is_busy:
+                    # With `max_unavailable`, it carries the load of a replica that mill stopped.
+                    leftovers = list_leftover_replicas(self.ledger.state, alloc.service)
+                    is_unhealthy = is_unhealthy and alloc not in leftovers
                 if is_uncommitted_alloc_needed_for_traffic(
                     self.ledger.state, alloc, is_unhealthy=is_unhealthy
                 ):

@@ -1,0 +1,54 @@
+"""Choose the replica that stops next in an update with `max_unavailable`, or in its undoing. Pure.
+
+A *leftover* is a replica of a failed or reverted deploy that serves until the old version is back.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Allocation
+from reconciler.plan.rollout_strategy import allows_unavailable_replica
+from reconciler.plan.serving import is_serving
+
+
+def select_slot_to_stop(allocs: Sequence[Allocation], slots: Collection[int]) -> int | None:
+    """Return the one of `slots` that serves least well, or None if no other serves as well as it.
+
+    `allocs` are the service's allocations of all versions.
+    """
+    serving = {alloc.slot for alloc in allocs if is_serving(alloc)}
+    healthy = {alloc.slot for alloc in allocs if is_serving(alloc) and not alloc.is_busy}
+    slot = min(slots, key=lambda number: (number in healthy, number in serving, number))
+    is_last = (healthy or serving) == {slot}
+    return None if is_last else slot
+
+
+def select_leftover_to_stop(
+    allocs: Sequence[Allocation], leftovers: Sequence[Allocation]
+) -> Allocation | None:
+    """Return the leftover that makes room for the old version now, if any.
+
+    None stops while another replica starts, stops or fails. So an old version that does not start
+    costs one replica.
+    """
+    if any(alloc.status != "healthy" for alloc in allocs):
+        return None
+    restored = {alloc.slot for alloc in allocs if alloc.live}
+    by_slot = {alloc.slot: alloc for alloc in leftovers if alloc.slot not in restored}
+    slot = select_slot_to_stop(allocs, by_slot) if by_slot else None
+    return None if slot is None else by_slot[slot]
+
+
+def list_leftover_replicas(state: State, service: str) -> list[Allocation]:
+    """Return a service's leftovers, if their version or the live one sets `max_unavailable`."""
+    deploy = state.running_deploy_for_workload(service)
+    advancing_id = deploy.id if deploy and deploy.outcome == "running" else None
+    return [
+        alloc
+        for alloc in state.active_allocs_of_service(service)
+        if is_serving(alloc) and not alloc.live and not alloc.standby
+        if alloc.deploy != advancing_id
+        if allows_unavailable_replica(state.spec_of_alloc(alloc), state.live_spec(service))
+    ]
