@@ -481,6 +481,13 @@ class ServiceChange(
     """The service's whole list after this change, or None to leave the list as it is."""
 
     @property
+    def is_outside_git(self) -> bool:
+        """Whether the version is not its source's. A rebuild that keeps only a user's number of
+        replicas is `diverged` too, but names the source's spec.
+        """
+        return self.diverged and not self.source_spec_hash
+
+    @property
     def keeps_standby(self) -> bool:
         return bool(self.watch_ms) and not self.watch_without_standby
 
@@ -510,6 +517,10 @@ class TaskChange(ImmutableRecord, frozen=True, kw_only=True):
     keeps_hotfix_if_digest: str = added_in_format(10, "")
     built_spec_hash: str = added_in_format(10, "")
     """For a built image, the hash of the spec without the inputs of the build."""
+
+    @property
+    def is_outside_git(self) -> bool:
+        return self.diverged
 
 
 class SchedulePause(ImmutableRecord, frozen=True, since=10):
