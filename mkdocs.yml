@@ -127,6 +127,7 @@ nav:
           - Machines: reference/machines.md
           - Cluster file: reference/cluster-file.md
           - Upgrade notes: reference/upgrading.md
+          - Upgrading from before 0.12: reference/upgrading-before-0.12.md
           - mill dev: reference/dev.md
           - Operations: reference/operations.md
           - Monitoring: reference/monitoring.md
@@ -136,6 +137,7 @@ nav:
       - examples/repo/README.md
       - examples/stack/README.md
   - Internals:
+      - internals/decisions.md
       - internals/architecture.md
       - internals/developing.md
       - internals/proof.md
