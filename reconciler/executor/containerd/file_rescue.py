@@ -32,7 +32,7 @@ from reconciler.executor.containerd.rootfs import (
     list_recorded_mounts,
 )
 from reconciler.executor.containerd.written_files import DirectoryToRescue, WrittenFileSearch
-from reconciler.util.disk_limits import DISK_RESERVE_DIVISOR, MAX_DISK_RESERVE_BYTES
+from reconciler.util.disk_limits import compute_disk_reserve_bytes
 from reconciler.util.files import sync_directory, write_private_file
 
 log = structlog.get_logger()
@@ -58,7 +58,7 @@ def get_rescue_limit_bytes(total_bytes: int, free_bytes: int) -> int:
     The limit drops to 0 before the disk is so full that anonymous volumes are deleted. Until then,
     small rescues are kept, because deleting them would lose data and free little space.
     """
-    reserve_bytes = min(total_bytes // DISK_RESERVE_DIVISOR, MAX_DISK_RESERVE_BYTES)
+    reserve_bytes = compute_disk_reserve_bytes(total_bytes)
     if free_bytes < reserve_bytes:
         return 0
     return (
