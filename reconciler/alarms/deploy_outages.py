@@ -10,6 +10,7 @@ from reconciler.language.spec import ServiceSpec
 from reconciler.language.value_formatting import format_duration
 from reconciler.plan.alloc_stops import get_stop_timeout_ms
 from reconciler.plan.first_starts import get_health_deadline_ms
+from reconciler.plan.serving import is_healthy_and_released
 
 EXCUSED_OUTAGE_MS = 60_000
 
@@ -24,7 +25,7 @@ def find_deploy_outage(
     change = deploy.find_service_change(spec.name)
     if change is None or not change.slots or spec.name not in dict(deploy.vacated):
         return None
-    if any(alloc.status == "healthy" and (alloc.live or alloc.is_routed_early) for alloc in allocs):
+    if any(is_healthy_and_released(alloc) for alloc in allocs):
         return None
     old = [alloc for alloc in allocs if alloc.deploy != deploy.id]
     since_ms = _find_outage_start_ms(state, deploy, old)

@@ -25,6 +25,7 @@ from reconciler.language.spec import ListenProtocol, ProxyProtocol, Route, Servi
 from reconciler.ledger.certificate_cache import CertificateWithHosts
 from reconciler.plan.dependency_order import find_spec_of_alloc
 from reconciler.plan.rollout_strategy import services_reverted_without_standby
+from reconciler.plan.serving import is_healthy_and_released
 
 WEB_UI_SERVICE = "api:pages"
 """The pseudo-service for the node's own web UI. Real service names contain no colon."""
@@ -485,9 +486,7 @@ def allocation_endpoint_on_port(
         return make_endpoint(draining=True) if alloc.routed else None
     if alloc.standby:  # let active requests finish
         return make_endpoint(draining=True) if alloc.routed else None
-    if alloc.status == "healthy" and (
-        alloc.live or alloc.is_routed_early or is_service_in_first_deploy(state, alloc)
-    ):
+    if is_healthy_endpoint(state, alloc):
         return make_endpoint()
     # Log time stalls if a leader's clock is behind, so equal timestamps prove nothing.
     was_routed = alloc.healthy_ms > alloc.started_ms > 0
@@ -502,6 +501,13 @@ def can_receive_traffic_on_any_port(state: State) -> bool:
     This waits for the last node's upgrade, so that a call does not depend on the caller's node.
     """
     return state.all_nodes_support_format(UNDECLARED_PORTS_FORMAT)
+
+
+def is_healthy_endpoint(state: State, alloc: Allocation) -> bool:
+    """Return True if Envoy and DNS offer a replica as a healthy one."""
+    return is_healthy_and_released(alloc) or (
+        alloc.status == "healthy" and is_service_in_first_deploy(state, alloc)
+    )
 
 
 def is_service_in_first_deploy(state: State, alloc: Allocation) -> bool:

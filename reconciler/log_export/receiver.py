@@ -28,6 +28,7 @@ from reconciler.net.external_http import (
     InvalidUrlError,
     create_external_http_client,
 )
+from reconciler.plan.serving import is_healthy_and_released
 
 REQUEST_TIMEOUT_S = 30.0
 CONNECT_TIMEOUT_S = 5.0
@@ -173,7 +174,7 @@ class ReceiverClient:
         replicas = [
             alloc
             for alloc in state.active_allocs_of_service(service)
-            if (alloc.live or alloc.is_routed_early) and alloc.status == "healthy"
+            if is_healthy_and_released(alloc)
         ]
         if not replicas:
             problem = "has no healthy replica" if service in state.services else "does not exist"

@@ -56,9 +56,14 @@ class ProbeReport(Protocol):
 # -- by the recorded state -------------------------------------------------------------------------
 
 
+def is_healthy_and_released(alloc: Allocation) -> bool:
+    """Return True if a replica is healthy, and its deploy has switched the traffic to it."""
+    return alloc.status == "healthy" and (alloc.live or alloc.is_routed_early)
+
+
 def is_serving(alloc: Allocation) -> bool:
     """Return True if a replica gets its full share of the traffic, so its service is not down."""
-    return alloc.is_busy or ((alloc.live or alloc.is_routed_early) and alloc.status == "healthy")
+    return alloc.is_busy or is_healthy_and_released(alloc)
 
 
 def has_healthy_replica(state: State, service: str) -> bool:

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from reconciler.edge.dns import control_messages as dns
 from reconciler.edge.routing_table import (
     can_receive_traffic_on_any_port,
+    is_healthy_endpoint,
     is_service_in_first_deploy,
     service_spec_used_for_routing,
 )
@@ -177,9 +178,7 @@ def _find_role(state: State, alloc: Allocation) -> dns.ContainerRole:
         return "serving"
     if alloc.standby:
         return "standby"
-    if alloc.status == "healthy" and (
-        alloc.live or alloc.is_routed_early or is_service_in_first_deploy(state, alloc)
-    ):
+    if is_healthy_endpoint(state, alloc):
         return "serving"
     return "starting"
 

@@ -25,6 +25,7 @@ from reconciler.plan.dependency_order import (
     is_being_restored,
     is_meant_to_run,
 )
+from reconciler.plan.serving import is_healthy_and_released
 from reconciler.util.asyncio_helpers import completes_within
 from reconciler.versioned_structs import VersionedStruct
 
@@ -141,7 +142,7 @@ class DependencyGate(msgspec.Struct):
             return uncommitted[0]  # the deploy has just checked it
         # Nodes before 0.11.0 cannot be queried, so the state must suffice until all are upgraded.
         can_query = state.all_nodes_support_format(HealthyAllocsQuery.__since__)
-        candidates = [*(a for a in healthy if a.live or a.is_routed_early), *uncommitted]
+        candidates = [*filter(is_healthy_and_released, healthy), *uncommitted]
         if not can_query:
             return next(iter(candidates), None)
         queries = [self._start_query(alloc.node) for alloc in candidates]
