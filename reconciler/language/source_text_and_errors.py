@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 import codecs
+import json
 import re
 import unicodedata
 from bisect import bisect_right
@@ -219,6 +220,12 @@ class DiagnosticError(Exception):
 def normalize_newlines(text: str) -> str:
     """Strip a leading byte-order mark and convert all line endings to LF."""
     return text.removeprefix("\ufeff").replace("\r\n", "\n").replace("\r", "\n")
+
+
+def quote_string(value: str) -> str:
+    """Quote a value as a manifest string literal, escaping any interpolation."""
+    quoted = json.dumps(value, ensure_ascii=False).replace("${", "$${").replace("%{", "%%{")
+    return FORBIDDEN_CHAR_RE.sub(lambda match: f"\\u{ord(match[0]):04x}", quoted)
 
 
 def quote_for_message(text: str) -> str:

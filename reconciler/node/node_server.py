@@ -77,6 +77,7 @@ from reconciler.executor.containerd.daemon import (
 )
 from reconciler.executor.containerd.exec import kill_orphaned_execs
 from reconciler.executor.containerd.file_rescue import rescues_dir
+from reconciler.executor.containerd.rescue_record import Rescue
 from reconciler.executor.leader.admission.deploy_admission import DeployAdmission
 from reconciler.executor.leader.admission.deploy_operations import DeployOperations
 from reconciler.executor.leader.admission.image_resolver import ImageVolumeCache
@@ -97,6 +98,7 @@ from reconciler.executor.leader.nodes.ca import NodeCertificateIssuer
 from reconciler.executor.leader.nodes.join import NodeJoinOperations
 from reconciler.executor.leader.nodes.sole_copies import list_sole_copies
 from reconciler.executor.leader.volumes.move_and_delete import VolumeOperations
+from reconciler.executor.leader.volumes.rescue_advice import is_disposable
 from reconciler.executor.rpc.grpc_channels import PeerCredentials
 from reconciler.executor.rpc.messages import INGRESS_LOG, AgentReport
 from reconciler.executor.rpc.peer_client import (
@@ -419,6 +421,7 @@ class NodeServer:
             rescues_dir=rescues_dir(config.data),
         )
         client.on_files_rescued = self.volumes.rescues.add
+        self.volumes.rescues.is_disposable = self._is_rescue_disposable
         client.on_volumes_orphaned = self.volumes.orphans.rescan
         async with client, self.poller:
             await client.ensure_namespace()
@@ -1020,6 +1023,11 @@ class NodeServer:
             self.volumes.rescues,
         )
         return self.cleanup
+
+    def _is_rescue_disposable(self, rescue: Rescue) -> bool:
+        # After a start, the state may be a snapshot with a manifest that is weeks old.
+        spec = self.ledger.state.live_spec(rescue.service)
+        return self.applied_position.is_reached and is_disposable(rescue, spec)
 
     def _control_containers(self, supervisor: AllocSupervisor) -> BackupContainerController:
         assert self.piped_commands is not None, "made with the runtime"

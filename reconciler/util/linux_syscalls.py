@@ -7,6 +7,7 @@ The calls go through the C library on every build, so that there is one path to 
 from __future__ import annotations
 
 import os
+import struct
 from functools import cache
 from typing import TYPE_CHECKING
 
@@ -15,6 +16,11 @@ if TYPE_CHECKING:
 
 _PIDFD_SEND_SIGNAL, _PIDFD_OPEN = 424, 434  # the same numbers on every architecture
 _MFD_CLOEXEC = 1
+_AT_FDCWD = -100
+_AT_SYMLINK_NOFOLLOW = 0x100
+_STATX_BTIME = 0x800
+_STATX = struct.Struct("=I76xqI164x")
+"""`stx_mask` and `stx_btime` of statx(2), which has one layout on every architecture."""
 
 
 @cache
@@ -40,6 +46,16 @@ def pidfd_open(pid: int) -> int:
 def pidfd_send_signal(pidfd: int, signum: int) -> None:
     """Send a signal to the process of a descriptor. Raises ProcessLookupError if it is gone."""
     _check(_load_libc().syscall(_PIDFD_SEND_SIGNAL, pidfd, signum, None, 0))
+
+
+def read_birth_time_ns(path: os.PathLike[str]) -> int:
+    """Return when a file was created, or 0 if that is unknown. No link is followed."""
+    import ctypes
+
+    result = ctypes.create_string_buffer(_STATX.size)
+    _load_libc().statx(_AT_FDCWD, os.fsencode(path), _AT_SYMLINK_NOFOLLOW, _STATX_BTIME, result)
+    mask, seconds, nanoseconds = _STATX.unpack(result.raw)
+    return int(seconds * 10**9 + nanoseconds) if mask & _STATX_BTIME else 0
 
 
 def ptrace(request: int, pid: int, data: int = 0) -> None:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import tempfile
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path, PurePosixPath
 
 from reconciler.executor.containerd.file_rescue import keep_found_data
@@ -46,17 +47,27 @@ def rescue_files(
     image: Mapping[str, str] = {},
     at_start: Mapping[str, str] = {},
     at_restart: Mapping[str, str] = {},
+    on_restart: Callable[[Path], object] = lambda _file: None,
+    modified_at: int | None = None,
     mounts: Sequence[str] = (),
     workdir: str = "/app",
 ) -> list[Rescue]:
-    """Return the rescues of a container of `web` that wrote `written` while it was healthy."""
+    """Return the rescues of a container of `web` that wrote `written` while it was healthy.
+
+    A later start calls `on_restart` with each file. `modified_at` backdates the written files.
+    """
     root = Path(tempfile.mkdtemp(dir=scratch))
     write_files(root / "image", {"app/main.py": "code", **image})
     write_files(root / "top", at_start)
     changes = [_mark_time(root)]
     write_files(root / "top", written)
+    for name in written if modified_at else ():
+        os.utime(root / "top" / name, (modified_at, modified_at))
     changes.append(_mark_time(root))
     write_files(root / "top", at_restart)
+    for name in (*at_start, *written, *at_restart):
+        on_restart(root / "top" / name)
+    changes.append(_mark_time(root))
     search = WrittenFileSearch(
         [root / "top", root / "image"],
         PurePosixPath(workdir),

@@ -44,7 +44,7 @@ _ACTION_PHRASES = {
     "POST /v1/tokens": "create a token",
     "PUT /v1/pages": "configure the web UI",
     "DELETE /v1/volumes/{name}": "delete a volume",
-    "POST /v1/volumes/{name}/keep": "keep orphaned data as a volume",
+    "POST /v1/volumes/{name}/keep": "recover a rescue or orphaned data",
     "POST /v1/volumes/{name}/backup": "back up a volume",
     "POST /v1/volumes/{name}/restore": "restore a volume",
     "POST /v1/volumes/{name}/verify": "verify a backup",

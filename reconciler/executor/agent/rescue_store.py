@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from reconciler.errors import NotFound
 from reconciler.executor.containerd.anonymous_volumes import DATA_DIR, METADATA_FILE
 from reconciler.executor.containerd.file_rescue import (
-    SHORT_DISK_FAILURE,
+    describe_excess,
     get_rescue_limit_bytes,
     record_failure,
 )
@@ -31,10 +31,15 @@ MAX_REPORTED_RESCUES = 200
 """The limit on reported rescues, because every heartbeat lists them. Further rescues stay on disk,
 and are reported once there is room in the list.
 """
+INODE_FAILURE = "rescues had too many files for the inodes of the node's disk"
+WRITE_FAILURE = "the node's disk is short of space for a new image or push"
 
 
 class RescueStore:
-    """The rescues in `directory`. `on_change` is called when `reports` changes."""
+    """The rescues in `directory`. `on_change` is called when `reports` changes.
+
+    `is_disposable` must not wait, and returns False if it cannot tell.
+    """
 
     def __init__(
         self,
@@ -52,6 +57,7 @@ class RescueStore:
         self._is_loaded = False
         self._lock = asyncio.Lock()
         self.reports: tuple[Rescue, ...] = ()
+        self.is_disposable: Callable[[Rescue], bool] = lambda _rescue: False
 
     def add(self, rescues: Iterable[Rescue]) -> None:
         """Report new rescues at once, so that the leader has them before their deploy ends."""
@@ -65,8 +71,9 @@ class RescueStore:
         return sum(rescue.bytes for rescue in self._rescues.values())
 
     async def prune(self, missing_bytes: int = 0) -> int:
-        """Delete expired rescues, and then the oldest while the disk is short, or until
-        `missing_bytes` are freed. Return the bytes that were freed for lack of space.
+        """Delete expired rescues, and then others while they exceed a limit, or until
+        `missing_bytes` are freed: the disposable ones, and then the oldest. Return the bytes that
+        were freed for lack of space.
         """
         async with self._lock:
             if not self._is_loaded:
@@ -90,18 +97,21 @@ class RescueStore:
         disk = await asyncio.to_thread(shutil.disk_usage, self.directory.parent)
         max_bytes = get_rescue_limit_bytes(disk.total, disk.free + self.used_bytes)
         freed_bytes = 0
+        deferred_bytes = 0
         # A rescue that can never fit must not push out the others first.
         for rescue in sorted(
-            self._rescues.values(), key=lambda item: (item.bytes <= max_bytes, item.since_ms)
+            self._rescues.values(),
+            key=lambda item: (not self.is_disposable(item), item.bytes <= max_bytes, item.since_ms),
         ):
-            limit_bytes = get_rescue_limit_bytes(disk.total, disk.free + freed_bytes)
-            if freed_bytes >= missing_bytes and self.used_bytes <= limit_bytes:
+            excess = describe_excess(
+                self.used_bytes - deferred_bytes, disk.total, disk.free + freed_bytes
+            )
+            if freed_bytes + deferred_bytes >= missing_bytes and not excess:
                 break
-            if rescue.bytes and rescue.id not in self._readers:
-                await self._remove(rescue.id)
-                self._rescues[rescue.id] = record_failure(
-                    self.directory, rescue, SHORT_DISK_FAILURE
-                )
+            if rescue.id in self._readers:
+                deferred_bytes += rescue.bytes  # it is deleted later, and no other in its place
+            elif rescue.bytes:
+                await self._evict(rescue, excess or WRITE_FAILURE)
                 freed_bytes += rescue.bytes
         if freed_bytes:  # so that the space counts before anything else is deleted
             await asyncio.to_thread(measure_free_bytes, self.directory)
@@ -110,8 +120,8 @@ class RescueStore:
     async def _free_inodes(self) -> int:
         """Apply the limits for bytes to inodes, and return the bytes that this frees.
 
-        Small files in a quarter of a default ext4 disk use all of its inodes. The rescues with the
-        most files are deleted first, because deleting the others would free few inodes.
+        Small files in a quarter of a default ext4 disk use all of its inodes. After the disposable
+        rescues, those with the most files are deleted, because the others would free few inodes.
         """
         disk = await asyncio.to_thread(os.statvfs, self.directory.parent)
         free_inodes = disk.f_favail
@@ -125,17 +135,20 @@ class RescueStore:
                 counts[rescue] = await asyncio.to_thread(_count_inodes, self.directory / rescue.id)
         self._inodes = counts
         freed_bytes = 0
-        for rescue in sorted(counts, key=lambda item: (-counts[item], item.since_ms)):
+        for rescue in sorted(
+            counts, key=lambda item: (not self.is_disposable(item), -counts[item], item.since_ms)
+        ):
             if sum(counts.values()) <= get_rescue_limit_bytes(disk.f_files, free_inodes):
                 break
             free_inodes += counts.pop(rescue)  # a rescue that is being read is deleted later
             if rescue.id not in self._readers:
-                await self._remove(rescue.id)
-                self._rescues[rescue.id] = record_failure(
-                    self.directory, rescue, SHORT_DISK_FAILURE
-                )
+                await self._evict(rescue, INODE_FAILURE)
                 freed_bytes += rescue.bytes
         return freed_bytes
+
+    async def _evict(self, rescue: Rescue, reason: str) -> None:
+        await self._remove(rescue.id)
+        self._rescues[rescue.id] = record_failure(self.directory, rescue, reason)
 
     def _load(self) -> list[Rescue]:
         for path in self.directory.glob(f"*/{DATA_DIR}"):

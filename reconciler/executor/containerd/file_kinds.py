@@ -28,7 +28,9 @@ DISPOSABLE_FILE_RE = re.compile(
 )
 PROGRAM_FILE_RE = re.compile(r"(?is).*\.(py|rb|php|[cm]?js|sh|pl|lua|[jw]ar|so|dll)")
 CODE_FILE_RE = re.compile(PROGRAM_FILE_RE.pattern + r"|.*\.([jt]sx?|css|html?)")
-PLACEHOLDER_FILE_RE = re.compile(r"(?i)\.(\w*keep|gitignore|empty|placeholder|DS_Store)|README.*")
+PLACEHOLDER_FILE_RE = re.compile(
+    r"(?i)\.(\w*keep|gitignore|htaccess|empty|placeholder|DS_Store)|README.*"
+)
 SAMPLE_FILE_RE = re.compile(r"(?is).*\.(png|jpe?g|gif|webp|avif|svg|pdf|txt|csv|mp[34])")
 """The files of an image that are known not to be code. Any other file may be."""
 

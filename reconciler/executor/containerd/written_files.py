@@ -17,6 +17,7 @@ import msgspec
 
 from reconciler.executor.containerd import file_kinds
 from reconciler.executor.containerd.rootfs import OverlayFileEntry, find_overlay_directory_entry
+from reconciler.util.linux_syscalls import read_birth_time_ns
 
 SEARCH_TIMEOUT_S, MAX_SEARCHED_ENTRIES, MAX_DEPTH = 5.0, 100_000, 64
 """The limits of a search, which delays the next container of a service with a volume."""
@@ -44,6 +45,9 @@ class WrittenDirectory(msgspec.Struct):
     has_data: bool = False
     has_database: bool = False
     has_generated_code: bool = False
+    """True if a start of the container wrote code here."""
+    has_programs: bool = False
+    """True if the data looks like code that was compiled after the container became healthy."""
 
 
 class DirectoryToRescue(msgspec.Struct, frozen=True):
@@ -99,9 +103,7 @@ class WrittenFileSearch:
             scanned.append(directory)
             pending += directory.children
         for directory in reversed(scanned):
-            # A service without a health check is healthy before it has compiled its code.
-            programs = list(filter(file_kinds.PROGRAM_FILE_RE.fullmatch, directory.data_files))
-            directory.has_generated_code |= 2 * len(programs) > len(directory.data_files)
+            directory.has_programs = _has_programs(directory)
             for child in directory.children:
                 directory.bytes += child.bytes
                 directory.has_data |= child.has_data
@@ -179,12 +181,23 @@ class WrittenFileSearch:
             and not file_kinds.SAMPLE_FILE_RE.fullmatch(name)
             and file_kinds.is_database_file(directory.host_path / owner)
         )
-        if period % 2 or is_database:
+        if (
+            period % 2
+            or is_database
+            or (period and self._was_written_while_healthy(directory.host_path / name, status))
+        ):
             directory.data_files.add(owner if is_database else name)
             directory.has_data = True
             directory.has_database |= is_database
         elif file_kinds.CODE_FILE_RE.fullmatch(name) and status.st_size:
             directory.has_generated_code = True
+
+    def _was_written_while_healthy(self, path: Path, status: os.stat_result) -> bool:
+        """Judge a file whose ctime is that of a later start, which may have run chown or chmod."""
+        return any(
+            time_ns <= status.st_ctime_ns and bisect_left(self._health_changes_ns, time_ns) % 2
+            for time_ns in (status.st_mtime_ns, read_birth_time_ns(path))
+        )
 
     def _select(self, directory: WrittenDirectory) -> Iterator[DirectoryToRescue]:
         """Yield the topmost directories that a volume may cover, and the data outside them."""
@@ -222,15 +235,14 @@ class WrittenFileSearch:
         if (
             directory.path in self._uncoverable
             or directory.has_generated_code
+            or directory.has_programs
             or _SYSTEM_DIRECTORY_RE.fullmatch(str(directory.path))
         ):
             return False
         content = self._classify_image_files(directory)
         if content == "samples" and not directory.data_files:
             # Prefer public/uploads to public, but uploads to uploads/2027.
-            return len(children) > MAX_SIBLING_VOLUMES or any(
-                re.search(r"\d", child.path.name) for child in children
-            )
+            return _are_created_at_run_time(children)
         return content != "code"
 
     def _classify_image_files(
@@ -260,6 +272,26 @@ class WrittenFileSearch:
                     return "code"
                 content = "samples"
         return content
+
+
+def _has_programs(directory: WrittenDirectory) -> bool:
+    """Tell compiled code from uploads, among which a few files or directories may have programs.
+
+    A service without a health check is healthy before it has compiled its code.
+    """
+    programs = list(filter(file_kinds.PROGRAM_FILE_RE.fullmatch, directory.data_files))
+    if 2 * len(programs) > len(directory.data_files):
+        return True
+    children = [child for child in directory.children if child.has_data]
+    tolerated = len(children) // 2 if _are_created_at_run_time(children) else 0
+    return sum(child.has_programs for child in children) > tolerated
+
+
+def _are_created_at_run_time(siblings: Sequence[WrittenDirectory]) -> bool:
+    """Return True if an app seems to create these directories, such as one per user or year."""
+    return len(siblings) > MAX_SIBLING_VOLUMES or any(
+        re.search(r"\d", sibling.path.name) for sibling in siblings
+    )
 
 
 def _find_in_image(directory: OverlayFileEntry | None, name: str) -> OverlayFileEntry | None:

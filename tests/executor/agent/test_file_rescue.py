@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import os
 import shutil
 import subprocess
 import tempfile
@@ -43,6 +45,10 @@ def make_files(names: str, text: str = "written") -> dict[str, str]:
         ("data/tool.py", "app/db.sqlite3", "/app", "/data-2"),
         ("", "app/dist/worker.js", "/app/dist", "/data-dist"),
         ("", "app/uploads/a.js app/uploads/b.pdf", "/app/uploads", ""),
+        ("app/files/.htaccess", "app/files/a.pdf", "/app/files", ""),
+        ("", "app/uploads/1/homework.py app/uploads/2/a.pdf", "/app/uploads", ""),
+        ("", "app/up/a/a.py " + " ".join(f"app/up/{n}/a.pdf" for n in "bcdef"), "/app/up", ""),
+        ("", "app/dist/v1/a.js", "/app/dist/v1", "/data-v1"),
         ("", "dump.rdb", "/", "/data"),
         ("app/db/migrate/1.rb", "app/db/shop.sqlite3", "/app/db", "/data-db"),
         ("app/prisma/schema.prisma", "app/prisma/dev.db", "/app/prisma", "/data-prisma"),
@@ -110,6 +116,94 @@ def test_no_volume_is_advised_over_generated_code_or_an_empty_workdir(tmp_path: 
         "/site/uploads": "",
         "/data/travel-log": "/data-2",
     }
+
+
+def test_no_volume_is_advised_over_code_that_was_compiled_beside_assets(tmp_path: Path) -> None:
+    written = make_files("app/build/js/a.js app/build/fonts/a.ttf app/build/media/a.png")
+    assert "/app/build" not in {item.path for item in rescue_files(tmp_path, tmp_path, written)}
+
+
+@pytest.mark.parametrize(
+    ("at_start", "modified_at"),
+    [("", None), ("", 1), ("app/uploads/a.html", None)],
+    ids=["new", "unpacked", "overwritten"],
+)
+def test_upload_counts_although_a_restart_changed_its_mode(
+    tmp_path: Path, at_start: str, modified_at: int | None
+) -> None:
+    (rescue,) = rescue_files(
+        tmp_path,
+        tmp_path,
+        make_files("app/uploads/a.html"),
+        at_start=make_files(f"app/static/a.png {at_start}"),
+        on_restart=lambda file: file.chmod(0o600),
+        modified_at=modified_at,
+    )
+    assert (rescue.path, rescue.new_path) == ("/app/uploads", "")
+
+
+@pytest.mark.parametrize("modified_at", [1, 2**33])
+def test_files_that_a_restart_unpacks_leave_no_rescue(tmp_path: Path, modified_at: int) -> None:
+    assert not rescue_files(
+        tmp_path,
+        tmp_path,
+        {},
+        at_restart=make_files("app/static/a.png"),
+        on_restart=lambda file: os.utime(file, (modified_at, modified_at)),
+    )
+
+
+QUOTA = "rescues may use at most a quarter of the node's disk"
+SHORT = "the node's disk is short of space"
+
+
+@pytest.mark.parametrize(
+    ("sizes", "disposable", "in_use", "free", "missing", "deleted", "reason"),
+    [
+        ((50, 100, 100), "bc", "", 700, 0, "", ""),
+        ((51, 100, 100), "bc", "", 700, 0, "b", QUOTA),
+        ((51, 100, 100), "c", "", 700, 0, "c", QUOTA),
+        ((51, 100, 100), "", "", 700, 0, "a", QUOTA),
+        ((51, 100, 100), "c", "c", 700, 0, "", ""),
+        ((100, 200, 10), "c", "", 600, 0, "ac", QUOTA),
+        ((1, 1, 300), "", "", 600, 0, "c", QUOTA),
+        ((0, 200, 100), "", "", 600, 0, "b", QUOTA),
+        ((4, 4, 4), "c", "", 150, 0, "c", SHORT),
+        ((4, 4, 4), "c", "", 50, 0, "abc", SHORT),
+        ((4, 4, 4), "c", "", 700, 4, "c", f"{SHORT} for a new image or push"),
+    ],
+)
+async def test_disposable_rescues_make_room_before_the_oldest_and_get_the_real_reason(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    sizes: tuple[int, ...],
+    disposable: str,
+    in_use: str,
+    free: int,
+    missing: int,
+    deleted: str,
+    reason: str,
+) -> None:
+    """The rescues are `a` to `c`, oldest first, on a disk of 1000 bytes."""
+
+    async def measure(directory: Path) -> int:
+        return len(read_files(directory)["file"])
+
+    store = RescueStore(tmp_path / "rescues", measure, lambda: None)
+    store.is_disposable = lambda rescue: rescue.path[-1] in disposable
+    ids = {}
+    await store.prune()
+    for number, name in enumerate("abc"):
+        (rescue,) = rescue_files(tmp_path, store.directory, {f"{name}/file": "x" * sizes[number]})
+        store.add([replace(rescue, since_ms=rescue.since_ms + number)])
+        ids[name] = rescue.id
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=1000, free=free))
+    with store.read(ids[in_use]) if in_use else contextlib.nullcontext():
+        await store.prune(missing)
+    failures = {rescue.path[-1]: rescue.failure for rescue in store.reports if rescue.failure}
+    assert failures == dict.fromkeys(deleted, reason)
+    for name, rescue_id in ids.items():
+        assert (store.directory / rescue_id / "data").exists() != (name in deleted)
 
 
 def test_links_are_not_followed(tmp_path: Path) -> None:
@@ -188,5 +282,13 @@ async def test_many_small_files_leave_inodes_free_and_spare_an_older_upload(
         assert (store.directory / large.id / "data").exists() == are_kept
         assert any(item.failure for item in store.reports) != are_kept
         assert read_files(store.directory / upload.id / "data") == {"a": "written"}
+        if are_kept:
+            store.is_disposable = lambda rescue: rescue.path == "/app/thumbs"
+            files = {f"app/thumbs/{number}": "1" for number in range(250)}
+            store.add(rescue_files(tmp_path, store.directory, files))
+            await store.prune()
+            (evicted,) = (item for item in store.reports if item.failure)
+            assert evicted.path == "/app/thumbs"
+            assert "inodes" in evicted.failure
     finally:
         await asyncio.to_thread(subprocess.run, ["umount", "--lazy", str(tmp_path)], check=True)

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import re
 from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
 
-from reconciler.errors import Conflict
+from reconciler.errors import Conflict, MillError
 from reconciler.executor.leader.volumes.move_and_delete import VolumeOperations
 from reconciler.executor.leader.volumes.rescue_advice import (
     list_rescue_warnings,
@@ -130,6 +131,46 @@ async def test_database_is_replaced_only_whole_by_id_and_while_stopped(
         assert read_files(first_directory) == before
 
 
+async def test_database_is_not_replaced_while_its_container_is_still_stopping(
+    tmp_path: Path,
+) -> None:
+    async with run_site(tmp_path, "/data") as site:
+        write_files(site.directory, {"a.db": "live"})
+        rescue = await site.leave({"data/a.db": "rescued"})
+        for node in site.cluster.nodes.values():
+            node.runtime.injected_errors["stop"] = [MillError("still running")] * 1000
+        await site.cluster.deploy(remove=("web",))
+        await site.cluster.until(lambda state: not state.live_spec("web"))
+        assert (await site.keep(rescue, "data")).conflicts == ["/data/a.db"]
+        assert read_files(site.directory)["a.db"] == "live"
+
+
+async def test_advice_for_a_conflict_restarts_the_service(tmp_path: Path) -> None:
+    async with run_site(tmp_path, "/data") as site:
+        write_files(site.directory, {"db.json": "live"})
+        rescue = await site.leave({"data/db.json": "rescued"})
+        assert (await site.keep("web")).notes == [
+            f"{rescue}: added 0 files from /data to volume data",
+            "  conflicts, not added: /data/db.json",
+            "  to use these files, rename those in the volume, and run: "
+            f"mill volume keep {rescue} data; mill restart web",
+            f"  to discard them, run: mill volume delete {rescue}",
+        ]
+
+
+async def test_replicas_get_the_same_volume_names_as_the_status(tmp_path: Path) -> None:
+    async with run_site(tmp_path, "/other") as site:
+        state = site.cluster.ledger.state
+        warnings: list[str] = []
+        for file in ("app/uploads/a", "srv/uploads/a", "app/avatars/a", "srv/uploads/b"):
+            name = await site.leave({file: "1"})
+            rescues = RescueOperations(site.volumes).select(name)
+            agents = site.volumes.loop.agents
+            warnings += list_rescue_warnings(rescues, state.live_spec("web"), state, agents)
+        assert set(warnings) == set(site.warnings.splitlines())
+        assert len(set(re.findall(r'volume ".*?"', site.warnings))) == 3
+
+
 async def test_user_chooses_among_the_databases_of_several_releases(tmp_path: Path) -> None:
     async with run_site(tmp_path, "/data") as site:
         first = await site.leave({"app/a.db": "months"})
@@ -190,6 +231,34 @@ async def test_advice_shares_no_database_and_silences_only_what_it_names(tmp_pat
         await site.deploy(volumes=(), replicas=2, disposable_paths=("/app/a.db", "/app/up"))
         assert "/app/a.db" not in site.warnings
         assert "/app/uploads" in site.warnings
+
+
+@pytest.mark.parametrize(
+    ("files", "paths", "is_volume_first"),
+    [
+        ("app/models/a.onnx", '["/app/models"]', False),
+        ("app/a.db", '["/app/a.db"]', True),
+        ("app/${a}", '["/app/$${a}"]', False),
+        ("app/a\x1b", "", False),
+        ("app/1 app/2 app/3 app/4 app/5 app/6", "", False),
+        ("1 2 3 4 5 6", "", False),
+    ],
+)
+async def test_advice_is_a_choice_and_lists_only_valid_paths_without_code(
+    tmp_path: Path, files: str, paths: str, is_volume_first: bool
+) -> None:
+    async with run_site(tmp_path, "/other") as site:
+        await site.leave(dict.fromkeys(files.split(), "1"))
+        text = site.warnings
+        assert "".join(re.findall(r"disposable_paths = (\[.*\])", text)) == paths
+        assert (text.index('volume "') < text.index("is disposable")) == is_volume_first
+
+
+async def test_advice_for_an_incomplete_search_calls_no_path_disposable(tmp_path: Path) -> None:
+    async with run_site(tmp_path, "/other") as site:
+        rescue = await site.leave({"deep/" * 70 + "file": "1"})
+        assert "disposable_paths" not in site.warnings
+        assert site.warnings.endswith(f"To dismiss this, run `mill volume delete {rescue}`")
 
 
 async def test_advice_for_staging_names_a_volume_that_fits_the_manifest(tmp_path: Path) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import re
 from collections.abc import Collection
 from contextlib import suppress
@@ -24,7 +23,7 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.node_versions import check_all_nodes_support_format
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import PinnedSecretVersion, TaskRun
-from reconciler.language.source_text_and_errors import FORBIDDEN_CHAR_RE
+from reconciler.language.source_text_and_errors import quote_string
 from reconciler.language.spec import (
     EnvVar,
     LiteralTextPart,
@@ -280,17 +279,17 @@ class TaskOperations(msgspec.Struct, frozen=True):
             if body.image
             else "run"
         )
-        lines = [f"image = {_quote_string(body.image or 'any')}"]
+        lines = [f"image = {quote_string(body.image or 'any')}"]
         if body.command:
-            lines.append(f"command = [{', '.join(map(_quote_string, body.command))}]")
+            lines.append(f"command = [{', '.join(map(quote_string, body.command))}]")
         if body.entrypoint is not msgspec.UNSET:
-            lines.append(f"entrypoint = [{', '.join(map(_quote_string, body.entrypoint))}]")
+            lines.append(f"entrypoint = [{', '.join(map(quote_string, body.entrypoint))}]")
         if body.user:
-            lines.append(f"user = {_quote_string(body.user)}")
+            lines.append(f"user = {quote_string(body.user)}")
         lines += [f"cpu = {body.cpu:g}"] if body.cpu is not None else []
-        lines += [f"memory = {_quote_string(str(body.memory))}"] if body.memory != "" else []
+        lines += [f"memory = {quote_string(str(body.memory))}"] if body.memory != "" else []
         lines += (
-            [f"timeout = {_quote_string(_format_duration(body.timeout))}"]
+            [f"timeout = {quote_string(_format_duration(body.timeout))}"]
             if body.timeout != ""
             else []
         )
@@ -301,7 +300,7 @@ class TaskOperations(msgspec.Struct, frozen=True):
                     hint="use letters, digits and `_`, as in --env NAME=VALUE",
                 )
         if body.env:
-            pairs = "; ".join(f"{key} = {_quote_string(value)}" for key, value in body.env.items())
+            pairs = "; ".join(f"{key} = {quote_string(value)}" for key, value in body.env.items())
             lines.append(f"env {{ {pairs} }}")
         text = f'task "{name}" {{\n' + "\n".join(lines) + "\n}\n"
         reading = await self.admission.parser_pool.parse_manifest({"run": text.encode()}, {}, "run")
@@ -309,12 +308,6 @@ class TaskOperations(msgspec.Struct, frozen=True):
             first = reading.problems[0]
             raise Unprocessable(first.message, hint=first.hint)
         return reading.manifest.tasks[0]
-
-
-def _quote_string(value: str) -> str:
-    """Quote a value as a manifest string literal, escaping any interpolation."""
-    quoted = json.dumps(value, ensure_ascii=False).replace("${", "$${").replace("%{", "%%{")
-    return FORBIDDEN_CHAR_RE.sub(lambda match: f"\\u{ord(match[0]):04x}", quoted)
 
 
 def _format_duration(value: str | int) -> str:

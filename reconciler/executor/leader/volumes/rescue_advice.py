@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import json
 import posixpath
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import PurePosixPath
 
 import msgspec
@@ -14,7 +13,9 @@ from reconciler.executor.leader.agent_connections import AgentPool
 from reconciler.executor.leader.deploy_warnings import add_lasting_warning
 from reconciler.fsm.state import AllocOrRun, State
 from reconciler.fsm.state_records import Allocation, Deploy, persistent_volumes
+from reconciler.language.source_text_and_errors import quote_string
 from reconciler.language.spec import ServiceSpec
+from reconciler.language.value_parsers import container_path_error
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.volumes import suggest_volume_name
 
@@ -119,16 +120,14 @@ def format_warning_prefix(service: str) -> str:
 
 
 def list_rescue_warnings(
-    rescues: Iterable[Rescue], spec: ServiceSpec | None, state: State, agents: AgentPool
+    rescues: Sequence[Rescue], spec: ServiceSpec | None, state: State, agents: AgentPool
 ) -> Iterator[str]:
     """Yield a warning for each directory among the rescues of one service."""
-    groups: dict[tuple[str, str], list[Rescue]] = {}
+    groups: dict[tuple[str, str, str], list[Rescue]] = {}
     for rescue in rescues:
         if not is_disposable(rescue, spec):
-            groups.setdefault((rescue.path, rescue.failure), []).append(rescue)
-    used_names = {*state.volumes, *(volume.name for volume in (spec.volumes if spec else ()))}
-    if spec and spec.environment:  # the advice is for the manifest, which production reads too
-        used_names |= {name.removesuffix(f"-{spec.environment.name}") for name in used_names}
+            groups.setdefault((rescue.path, rescue.new_path, rescue.failure), []).append(rescue)
+    names = _suggest_volume_names(rescues, spec, state, agents) if spec else {}
     with_orphans = {
         orphan.service
         for agent in agents.all_connections()
@@ -136,63 +135,102 @@ def list_rescue_warnings(
         for orphan in agent.heartbeat.space.left
     }
     for _, group in sorted(groups.items()):
-        yield " ".join(_iter_warning_sentences(group, spec, used_names, with_orphans)).removesuffix(
-            "."
-        )
+        volume = names.get(group[0].new_path or group[0].path, "")
+        yield " ".join(_iter_warning_sentences(group, spec, volume, with_orphans)).removesuffix(".")
+
+
+def _suggest_volume_names(
+    rescues: Sequence[Rescue], spec: ServiceSpec, state: State, agents: AgentPool
+) -> dict[str, str]:
+    """Return a volume's name for each path, which is the same in the warning of every replica."""
+    used_names = {spec.name_in_production, *state.volumes, *(item.name for item in spec.volumes)}
+    if spec.environment:  # the advice is for the manifest, which production reads too
+        used_names |= {name.removesuffix(f"-{spec.environment.name}") for name in used_names}
+    others = [rescue for rescue in list_rescues(agents) if rescue.service == spec.name]
+    names: dict[str, str] = {}
+    for rescue in sorted((*rescues, *others), key=lambda item: (item.since_ms, item.path)):
+        path = rescue.new_path or rescue.path
+        if path not in names:
+            names[path] = suggest_volume_name(spec.name_in_production, path, used_names)
+            used_names.add(names[path])
+    return names
 
 
 def _iter_warning_sentences(
-    group: Sequence[Rescue],
-    spec: ServiceSpec | None,
-    used_names: set[str],
-    with_orphans: Collection[str],
+    group: Sequence[Rescue], spec: ServiceSpec | None, volume: str, with_orphans: Collection[str]
 ) -> Iterator[str]:
     rescue = group[0]
-    paths = _list_paths(group)
-    silence = f"disposable_paths = {json.dumps(paths, ensure_ascii=False)}"
+    prefix = format_warning_prefix(rescue.service)
     if rescue.is_search_incomplete:
         yield (
-            f"{format_warning_prefix(rescue.service)} too much outside its volumes to search. "
-            "Nothing was kept, except what `mill volume list` shows. If the service keeps no data "
-            f"there, add to it: {silence}"
+            f"{prefix} too much outside its volumes to search. "
+            "Only the rescues in `mill volume list` were kept. Give its large directories a "
+            "volume, with `ephemeral = true` if their files are disposable."
         )
-        return
-    files = f"files in {rescue.path}" if paths == [rescue.path] else ", ".join(paths)
-    yield f"{format_warning_prefix(rescue.service)} {files}, outside any volume."
-    if rescue.failure:
-        yield f"Nothing was kept: {rescue.failure}."
     else:
-        yield "New containers start without that data, which is kept for a week."
+        paths = _list_paths(group)
+        files = f"files in {rescue.path}" if paths == [rescue.path] else ", ".join(paths)
+        yield f"{prefix} {files}, outside any volume."
+        if rescue.failure:
+            yield f"Nothing was kept: {rescue.failure}."
+        else:
+            yield "New containers start without that data, which is kept for a week as a rescue."
+        yield from _iter_choices(group, spec, volume, with_orphans)
+    if rescue.failure:
+        commands = (f"`mill volume delete {item.id}`" for item in group[:MAX_NAMED_FILES])
+        yield f"To dismiss this, run {' and '.join(commands)}."
+
+
+def _iter_choices(
+    group: Sequence[Rescue], spec: ServiceSpec | None, volume: str, with_orphans: Collection[str]
+) -> Iterator[str]:
+    """Offer `disposable_paths` and a volume. A volume costs deploys without downtime, so it comes
+    first only for a database.
+    """
+    rescue = group[0]
     has_volume = any(not target.source for target in find_targets(rescue, spec))
+    has_database = any(item.has_database for item in group)
+    if spec and not has_volume:
+        if not has_database:
+            yield _advise_disposal(group, spec)
+        yield f"If you need the data, {_advise_volume(group, spec, volume)}"
     if rescue.new_path and spec:
-        moved = [posixpath.join(rescue.new_path, name) for name in rescue.names]
+        paths = (PurePosixPath(path).relative_to(rescue.path) for path in _list_paths(group))
         yield (
             f"A volume must not cover {rescue.path}, which would freeze the app's version, so "
             f"{'check that the app uses' if has_volume else 'change the app to use'} "
-            f"{rescue.new_path if paths == [rescue.path] else ', '.join(moved)} instead."
+            f"{', '.join(str(rescue.new_path / path) for path in paths)} instead."
         )
-    if spec and not has_volume:
-        yield _advise_volume(group, spec, used_names)
-    if rescue.failure:
-        yield f"To dismiss this, run `mill volume delete {rescue.id}`."
-    elif spec is None or spec.per_node:
-        yield f"To add the data to a volume, run `mill volume keep {rescue.id} VOLUME`."
-    else:
+    if not rescue.failure:
         # A service's name would select the data of its image's `VOLUME`.
         needs_id = rescue.has_anonymous_volumes or rescue.service in with_orphans
-        when = "To bring the data back," if has_volume else "Deploy that, and then"
-        yield f"{when} run `mill volume keep {rescue.id if needs_id else rescue.service}`."
-    if spec and not has_volume:
-        yield f"If the data is disposable, add instead: {silence}"
+        if spec is None or spec.per_node:
+            yield f"To add the data to a volume, run `mill volume keep {rescue.id} VOLUME`."
+        else:
+            when = "To bring the data back," if has_volume else "Deploy that, and then"
+            yield f"{when} run `mill volume keep {rescue.id if needs_id else rescue.service}`."
+    if spec and not has_volume and has_database:
+        yield _advise_disposal(group, spec)
 
 
-def _advise_volume(group: Sequence[Rescue], spec: ServiceSpec, used_names: set[str]) -> str:
+def _advise_disposal(group: Sequence[Rescue], spec: ServiceSpec) -> str:
+    paths = _list_paths(group)
+    # Later uploads below a directory with code would count as disposable too.
+    covers_code = group[0].new_path and paths == [group[0].path]
+    if covers_code or any(map(container_path_error, paths)):
+        return "If the data is disposable, make the app write it to /tmp."
+    listed = ", ".join(map(quote_string, paths))
+    action = (
+        "merge this into the service's list" if spec.disposable_paths else "list it in the service"
+    )
+    return f"If the data is disposable, {action}: disposable_paths = [{listed}]."
+
+
+def _advise_volume(group: Sequence[Rescue], spec: ServiceSpec, name: str) -> str:
     if spec.per_node:
-        return "A `per_node` service cannot have a volume, so use a host directory (`folder`)."
-    path = group[0].new_path or group[0].path
-    name = suggest_volume_name(spec.name_in_production, path, used_names)
-    used_names.add(name)
-    line = f'Add to the service: volume "{name}" {{ path = "{path}"; size = "5Gi"'
+        return "use a host directory (`folder`), because a `per_node` service cannot have a volume."
+    path = quote_string(group[0].new_path or group[0].path)
+    line = f'add to the service: volume "{name}" {{ path = {path}; size = "5Gi"'
     overlaps = spec.replicas > 1 or spec.strategy not in ("auto", "recreate")
     if overlaps and not any(rescue.has_database for rescue in group):
         return (

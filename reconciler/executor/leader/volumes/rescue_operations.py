@@ -254,8 +254,8 @@ class RescueOperations:
         self, rescue: Rescue, record: VolumeRecord, directory: str, response: MergeRescueResponse
     ) -> list[str]:
         keep = f"mill volume keep {rescue.id} {record.name}"
+        counts = self._list_replica_counts(record)
         if response.databases:
-            counts = self._list_replica_counts(record)
             commands = [
                 *(f"mill scale {service}=0" for service in counts),
                 keep,
@@ -268,7 +268,11 @@ class RescueOperations:
                 f"older copy, run: {'; '.join(commands)}"
             )
         else:
-            advice = f"to use these files, rename those in the volume, and run: {keep}"
+            # Without a restart, an app would go on writing to a renamed file that it has open.
+            commands = [keep, *(f"mill restart {service}" for service in counts)]
+            advice = (
+                f"to use these files, rename those in the volume, and run: {'; '.join(commands)}"
+            )
         return [
             f"  conflicts, not added: {_format_paths(_join_paths(directory, response.conflicts))}",
             f"  {advice}",
