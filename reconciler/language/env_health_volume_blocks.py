@@ -14,7 +14,7 @@ from reconciler.language.backups import (
     parse_backup_location,
 )
 from reconciler.language.cron import read_schedule, read_timezone
-from reconciler.language.routes import read_health_path
+from reconciler.language.routes import normalize_host, read_health_path
 from reconciler.language.schema import (
     AttributeSchema,
     BlockContents,
@@ -171,6 +171,20 @@ def _format_status_ranges(ranges: StatusRanges) -> str:
     return ",".join(str(low) if low == high else f"{low}-{high}" for low, high in ranges)
 
 
+def _read_probe_host(cursor: ManifestReadCursor, value: SyntaxValue) -> str:
+    """Read a Host header: one host name, with an optional port."""
+    text = read_string(cursor, value)
+    name = re.sub(r":[0-9]{1,5}\Z", "", text)
+    host, _ = normalize_host(name)
+    if not host or "*" in host:
+        raise InvalidValueError(
+            value.start,
+            f"must be a host name without a scheme, a path or `*`, not {quote_for_message(text)}",
+            'for example: host = "app.example.com"',
+        )
+    return host + text.removeprefix(name)
+
+
 HEALTH_SCHEMA = BlockSchema(
     "`health`",
     {
@@ -178,9 +192,13 @@ HEALTH_SCHEMA = BlockSchema(
         "status": AttributeSchema(
             "status", _read_status_ranges, '"200-499"', _format_status_ranges
         ),
+        "host": AttributeSchema("host", _read_probe_host, '"app.example.com"'),
         "tcp": AttributeSchema("tcp", _read_tcp_flag, "true"),
         "command": AttributeSchema(
             "command", read_argv, '["/bin/check"]', value_formatting.format_list
+        ),
+        "startup": AttributeSchema(
+            "startup", read_argv, '["/bin/ready"]', value_formatting.format_nonempty_list
         ),
         "interval": AttributeSchema(
             "interval_ms", read_duration_ms, '"5s"', value_formatting.format_duration
@@ -219,22 +237,24 @@ def read_health_block(cursor: ManifestReadCursor, block: Block) -> BlockContents
             "`health` accepts only one of `path`, `tcp` and `command`",
             "keep only one of them",
         )
-    if contents.values.get("command") == ():
-        cursor.report_error(
-            DiagnosticError(
-                contents.offsets["command"],
-                "`command` in `health` must not be empty",
-                'for example: command = ["/bin/check"]',
+    for name in ("command", "startup"):
+        if contents.values.get(name) == ():
+            cursor.report_error(
+                DiagnosticError(
+                    contents.offsets[name],
+                    f"`{name}` in `health` must not be empty",
+                    f'for example: {name} = ["/bin/check"]',
+                )
             )
-        )
-    if "status" in contents.offsets and kinds != ["http"]:
-        cursor.report_error(
-            DiagnosticError(
-                contents.offsets["status"],
-                "`status` in `health` requires `path`",
-                'add path = "/", or remove `status`',
+    for name in ("status", "host"):
+        if name in contents.offsets and kinds != ["http"]:
+            cursor.report_error(
+                DiagnosticError(
+                    contents.offsets[name],
+                    f"`{name}` in `health` requires `path`",
+                    f'add path = "/", or remove `{name}`',
+                )
             )
-        )
     contents.values.pop("tcp", None)
     if kinds:
         contents.values["kind"] = kinds[0]

@@ -386,7 +386,6 @@ SERVICE_MIGRATION_HINTS = {
     "secrets": MigrationHint('env { KEY = "${secret(key)}" }'),
     "security_opt": MigrationHint('seccomp = "unconfined"', "or no_new_privileges = true"),
     "stop_grace_period": _STOP_TIMEOUT_HINT,
-    "stop_signal": _NO_EQUIVALENT_HINT,
     "volumes": MigrationHint('volume "data" { path = "/data"; size = "5Gi" }'),
     "working_dir": MigrationHint('workdir = "/srv"'),
     # Kamal

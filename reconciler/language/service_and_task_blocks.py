@@ -50,6 +50,7 @@ from reconciler.language.spec import (
     TaskSpec,
     Volume,
 )
+from reconciler.language.stop_signals import read_stop_signal
 from reconciler.language.symbol_table import ManifestReadCursor
 from reconciler.language.syntax_tree import Block, SyntaxValue
 from reconciler.language.sysctls import read_sysctls_block, render_sysctls
@@ -130,6 +131,7 @@ _COMMON_ATTRIBUTES = {
     "groups": AttributeSchema(
         "groups", container_settings.read_groups, '["4242"]', value_formatting.format_nonempty_list
     ),
+    "stop_signal": AttributeSchema("stop_signal", read_stop_signal, '"SIGINT"'),
     "workdir": AttributeSchema("workdir", read_container_path, '"/srv"'),
     "read_only": AttributeSchema("read_only", read_bool, "true", value_formatting.format_bool),
     "tmpfs": AttributeSchema(

@@ -93,6 +93,10 @@ class HealthCheckSpec(VersionedStruct, frozen=True, forbid_unknown_fields=True, 
     unhealthy: int = 3
     status: StatusRanges = added_in_format(17, ())
     """The codes that pass an HTTP check. If it is empty, any 2xx passes."""
+    host: str = added_in_format(19, "")
+    """The Host header of an HTTP check. If it is empty, a route supplies it."""
+    startup: tuple[str, ...] = added_in_format(19, ())
+    """A command that must pass once after each start, before the check itself runs."""
 
 
 Protocol = Literal["http", "h2c", "grpc"]
@@ -420,6 +424,7 @@ class ContainerSettings(VersionedStruct, frozen=True, kw_only=True):
     memory_max_bytes: int = added_in_format(6, 0)
     sysctls: tuple[Sysctl, ...] = added_in_format(6, ())
     groups: tuple[str, ...] = added_in_format(8, ())
+    stop_signal: str = added_in_format(19, "")
 
 
 class Workload(

@@ -128,6 +128,8 @@ class SpecRewriter(ABC):
                 spec.health,
                 path=self._host_replacer.replace(spec.health.path, is_command=True),
                 command=self._rewrite_command(spec.health.command),
+                host=self.replace_hosts(spec.health.host),
+                startup=self._rewrite_command(spec.health.startup),
             ),
         )
 

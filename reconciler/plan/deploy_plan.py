@@ -66,6 +66,7 @@ from reconciler.plan.placement import (
 )
 from reconciler.plan.placement_constraints import check_placement_constraints
 from reconciler.plan.plan_json import PlanView, build_plan_view
+from reconciler.plan.probe_hosts import warn_about_probe_host
 from reconciler.plan.project_names import check_project_names
 from reconciler.plan.resource_reservations import (
     NodeReservation,
@@ -294,6 +295,7 @@ def make_deploy_plan(
             *(warning for change_diff in diffs for warning in change_diff.warnings),
             *(warning for task_diff in task_diffs for warning in task_diff.warnings),
             *broken_dependency_warnings(specs, state, removed),
+            *(text for diff in diffs for text in warn_about_probe_host(diff.old, diff.spec)),
             *name_warnings,
             *watch_warnings,
             *abandoned_volume_warnings(after, state),

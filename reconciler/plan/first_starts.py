@@ -21,13 +21,26 @@ def get_health_deadline_ms(state: State, spec: ServiceSpec, digest: str | None =
     """Return the time that a service's next start has to become healthy. It gets more time on a
     new volume, and in an upgrade. `digest` is its image, by default that of its running deploy.
     """
-    if _is_upgraded(state, spec, digest):
+    if _is_upgraded(state, spec, digest) or _has_new_volume(state, spec):
         return extend_deadline_for_first_start_ms(spec.health.deadline_ms)
-    records = [state.volumes.get(v.name) for v in persistent_volumes(spec) if not v.read_only]
-    deadline_ms = spec.health.deadline_ms
-    if any(record is None or record.first_start or not record.node for record in records):
-        return extend_deadline_for_first_start_ms(deadline_ms)
-    return deadline_ms
+    return spec.health.deadline_ms
+
+
+def may_prepare_data(state: State, spec: ServiceSpec, digest: str) -> bool:
+    """Return True if a deploy's start of the image `digest` may initialize or convert data.
+
+    Images do that with a temporary local server, which can pass the `startup` command.
+    """
+    if _has_new_volume(state, spec) or is_upgrade(state, spec, digest):
+        return True
+    live = state.live_revision(spec.name)
+    writes_data = any(not volume.read_only for volume in persistent_volumes(spec))
+    return writes_data and (live is None or live.digest != digest)
+
+
+def _has_new_volume(state: State, spec: ServiceSpec) -> bool:
+    records = (state.volumes.get(v.name) for v in persistent_volumes(spec) if not v.read_only)
+    return any(record is None or record.first_start or not record.node for record in records)
 
 
 def _is_upgraded(state: State, spec: ServiceSpec, digest: str | None = None) -> bool:

@@ -144,7 +144,7 @@ def _manifest_with(kind: str, attribute: str, value: str) -> bytes:
         template = template.replace(' command = ["pg_dump"];', "")
     if attribute == "trailing_slash" and value == "true":
         value += "; strip_prefix = true"
-    if (kind, attribute) == ("health", "status"):
+    if kind == "health" and attribute in ("status", "host"):
         value += '; path = "/"'
     if attribute == "aliases":
         template += '\nproject = "shop"'

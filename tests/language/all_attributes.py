@@ -28,6 +28,7 @@ PREREQUISITE_ATTRIBUTES = {
     "auth_headers": {"forward_auth": '"http://sso"'},
     "trailing_slash": {"strip_prefix": "true"},
     "permanent": {"redirect": '"/a"'},
+    "host": {"path": '"/"'},
     "status": {"path": '"/"'},
     "secret": {"to": '"/mnt/a"'},
     "watch_errors": {"watch": '"1m"; route "a" {}'},

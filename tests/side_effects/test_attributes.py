@@ -58,7 +58,7 @@ SHARED_ROWS = {
         for name in (
             *("command", "entrypoint", "user", "groups", "workdir", "read_only", "tmpfs", "init"),
             *("no_new_privileges", "seccomp", "capabilities", "drop_capabilities", "devices"),
-            "hostname",
+            *("hostname", "stop_signal"),
         )
     },
     "image": Row("image", "*s.image", old='image = "registry.test/NAME:0"', new="IMAGE"),
@@ -102,7 +102,8 @@ ROWS = {
         **repeat_row("path tcp command", Row("probe", old='command = ["check"]')),
         **repeat_row("interval timeout healthy unhealthy", Row("probe", beside='command = ["a"]')),
         "deadline": Row("alloc", beside='command = ["a"]'),
-        "status": Row("probe", beside='path = "/"'),
+        **repeat_row("status host", Row("probe", beside='path = "/"')),
+        "startup": Row("probe", beside='command = ["a"]'),
     },
     "route": {
         **repeat_row(

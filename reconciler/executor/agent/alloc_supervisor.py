@@ -33,7 +33,7 @@ from reconciler.executor.agent.health_probes import (
     ResourceLimitViolationCounts,
     RunHttpProbe,
     next_probe_delay_ms,
-    run_probe,
+    run_next_probe,
 )
 from reconciler.executor.agent.late_probes import LateProbeTracker
 from reconciler.executor.agent.singleton_lease import read_lease_expiry, write_lease_expiry
@@ -485,6 +485,9 @@ logged after the first failed probe.
 LIMITS_POLL_INTERVAL_S = 6.0
 """The kernel's counters are polled because containerd's events miss the process limit, and
 everything that happens while the agent is down."""
+MAX_OVERDUE_PROBE_MS = 10_000
+"""The limit on an extra probe for an overdue first pass. `timeout` may allow minutes for the
+`startup` command, and the service may be down meanwhile."""
 STOP_RETRY_DELAY_S = 2.0
 EXCLUSIVE_POLL_INTERVAL_S = 0.05
 
@@ -523,6 +526,8 @@ class AllocRunner(msgspec.Struct):
     limit_hits: ResourceLimitViolationCounts = ResourceLimitViolationCounts()
     stop_timeout_ms: int = 10_000
     is_container_leased: bool = False
+    health: HealthTracker | None = None
+    """The results of the running container's probes."""
     _changed: asyncio.Event = msgspec.field(default_factory=asyncio.Event)
 
     def record_container_settings(self, request: StartRequest) -> None:
@@ -737,7 +742,8 @@ class AllocRunner(msgspec.Struct):
     async def _monitor(self, request: StartRequest) -> None:
         """Probe the container until it exits, its lease expires or another request arrives."""
         wait_task = asyncio.create_task(self.runtime.wait_for_exit(self.alloc))
-        probe_task = asyncio.create_task(self._probe_loop(request))
+        self.health = HealthTracker(request.probe)
+        probe_task = asyncio.create_task(self._probe_loop(request, self.health))
         timeout_task = asyncio.create_task(self._enforce_timeout(request))
         changed = asyncio.create_task(self._changed.wait())
         expiry_task = asyncio.create_task(
@@ -837,21 +843,25 @@ class AllocRunner(msgspec.Struct):
             log.exception("tail_failed", alloc=self.alloc)
             return ()
 
-    async def _probe_loop(self, request: StartRequest) -> None:
+    async def _probe_loop(self, request: StartRequest, tracker: HealthTracker) -> None:
         late = LateProbeTracker(request.probe, self.now, lambda: self._report_responses(late))
         try:
-            await self._probe_repeatedly(request, late)
+            await self._probe_repeatedly(request, tracker, late)
         finally:
             late.reset()
 
-    async def _probe_repeatedly(self, request: StartRequest, late: LateProbeTracker) -> None:
+    async def _probe_repeatedly(
+        self, request: StartRequest, tracker: HealthTracker, late: LateProbeTracker
+    ) -> None:
         probe = request.probe
         target = self.runtime.get_health_probe_target(request)
-        tracker = HealthTracker(probe)
+        if probe.startup and target.has_passed_startup():
+            tracker.stage = "first_pass"
+            self._publish_report(msgspec.structs.replace(self.report, awaits_first_pass=True))
         detail = ""
         reported_ms = 0
         awaits_port = target.can_poll_port and target.port is not None and probe.kind != "running"
-        if probe.kind == "command" and self.dependencies is not None:
+        if (probe.kind == "command" or probe.startup) and self.dependencies is not None:
             await self.dependencies.wait_for_own_names(self.alloc)
         while True:
             since_ms = round((self.now() - self.started_at) * 1000)
@@ -862,10 +872,12 @@ class AllocRunner(msgspec.Struct):
             else:
                 await sleep_sharing_ticks(shorten_to_any_tick(delay_s))
             pause_count = self.pause_counts[self.alloc]
-            result = await self._probe_once(request, target, tracker, late.run)
+            result = await self._probe_once(target, tracker, late.run)
             if pause_count % 2 or pause_count != self.pause_counts[self.alloc]:
                 continue  # it was paused during the probe and could not respond
             since_ms = round((self.now() - self.started_at) * 1000)
+            if tracker.stage == "startup" and result.passed:
+                target.record_startup_pass()
             if tracker.record_probe_result(result, since_ms) or result.detail != detail:
                 if tracker.healthy:
                     # An adopted container was healthy by its deadline, or it would be gone.
@@ -898,18 +910,22 @@ class AllocRunner(msgspec.Struct):
         """
         request = self.request
         pause_count = self.pause_counts[self.alloc]
-        if request is None or self.report.phase != "running" or pause_count % 2:
+        if request is None or not self.health or self.report.phase != "running" or pause_count % 2:
             return None
         target = self.runtime.get_health_probe_target(request)
-        result = await self._probe_once(
-            request, target, HealthTracker(request.probe, healthy=self.report.healthy)
-        )
+        tracker = msgspec.structs.replace(self.health)
+        if tracker.stage == "first_pass":
+            timeout_ms = min(tracker.probe.timeout_ms, MAX_OVERDUE_PROBE_MS)
+            tracker.probe = msgspec.structs.replace(tracker.probe, timeout_ms=timeout_ms)
+        result = await self._probe_once(target, tracker)
+        if tracker.stage == "startup" and result.passed:
+            tracker.stage = "first_pass"
+            result = await self._probe_once(target, tracker)
         was_paused = pause_count != self.pause_counts[self.alloc]
         return None if was_paused or result.is_node_fault else result.passed
 
     async def _probe_once(
         self,
-        request: StartRequest,
         target: ProbeTarget,
         tracker: HealthTracker,
         run_http: RunHttpProbe | None = None,
@@ -917,15 +933,9 @@ class AllocRunner(msgspec.Struct):
         """Run one probe. An exception counts as a failed probe, since nothing would restart the
         loop.
         """
-        needs_open_port = tracker.needs_open_port(round((self.now() - self.started_at) * 1000))
+        since_ms = round((self.now() - self.started_at) * 1000)
         try:
-            return await run_probe(
-                request.probe,
-                target,
-                first=tracker.healthy is None,
-                needs_open_port=needs_open_port,
-                run_http=run_http,
-            )
+            return await run_next_probe(tracker, target, since_ms, run_http)
         except Exception as error:
             log.exception("probe_failed", alloc=self.alloc)
             return ProbeResult(False, f"cannot run the health check: {error}")
@@ -949,6 +959,7 @@ class AllocRunner(msgspec.Struct):
             since_start_s=since_ms / 1000,
             tail=tail,
             refuses=result.connection_refused,
+            awaits_first_pass=tracker.stage == "first_pass",
         )
         self._publish_report(report if is_healthy else _with_responses(report, late))
 

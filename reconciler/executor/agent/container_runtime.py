@@ -80,6 +80,7 @@ from reconciler.executor.containerd.oci_runtime_spec import (
 )
 from reconciler.executor.containerd.process_tree import POSTGRES_PROGRAMS
 from reconciler.executor.containerd.pull import get_declared_volumes, list_images, remove_image
+from reconciler.executor.containerd.sent_signals import get_bundle_dir
 from reconciler.executor.rpc.messages import (
     MAX_TAIL_LINES,
     ContainerFile,
@@ -563,6 +564,7 @@ class NodeContainerRuntime:
             command_start_s=PROBE_COMMAND_START_S,
             has_exited_unseen=has_exited_unseen,
             on_healthy=on_healthy,
+            startup_record=get_bundle_dir(self._client, request.alloc) / "mill-startup-passed",
             mask=mask,
         )
 

@@ -15,7 +15,8 @@ import re
 import socket
 from collections.abc import Awaitable, Callable, Coroutine
 from functools import lru_cache, partial
-from typing import assert_never
+from pathlib import Path
+from typing import Literal, assert_never
 from urllib.parse import quote, urljoin, urlsplit
 
 import h11
@@ -138,7 +139,8 @@ class ProbeTarget(msgspec.Struct, frozen=True):
     take in addition to the timeout, which it then applies itself. `mask` removes the container's
     secrets from its responses; `run` has applied it already. `has_exited_unseen`: its processes
     are gone, and the runtime cannot report that. `on_healthy` is called with the seconds since the
-    container became healthy.
+    container became healthy. `startup_record` is the file that records the pass of the `startup`
+    command. It outlasts the agent, but not this start of the container.
     """
 
     address: str
@@ -153,6 +155,17 @@ class ProbeTarget(msgspec.Struct, frozen=True):
     mask: SecretMask = mask_nothing
     has_exited_unseen: Callable[[], Awaitable[bool]] = _assume_alive
     on_healthy: Callable[[float], None] = lambda _ago_s: None
+    startup_record: Path | None = None
+
+    def has_passed_startup(self) -> bool:
+        with contextlib.suppress(OSError):
+            return self.startup_record is not None and self.startup_record.exists()
+        return False
+
+    def record_startup_pass(self) -> None:
+        if self.startup_record is not None:
+            with contextlib.suppress(OSError):  # the next agent then repeats the command
+                self.startup_record.touch()
 
 
 def next_probe_delay_ms(probe: ProbeConfig, since_start_ms: int, eager: bool) -> int:
@@ -161,6 +174,29 @@ def next_probe_delay_ms(probe: ProbeConfig, since_start_ms: int, eager: bool) ->
         if since_start_ms < moment:
             return moment - since_start_ms
     return min(probe.interval_ms, EAGER_INTERVAL_MS) if eager else probe.interval_ms
+
+
+async def run_next_probe(
+    tracker: HealthTracker,
+    target: ProbeTarget,
+    since_start_ms: int,
+    run_http: RunHttpProbe | None = None,
+) -> ProbeResult:
+    """Run the `startup` command if it has not passed yet, and otherwise the ordinary check."""
+    probe = tracker.probe
+    is_startup = tracker.stage == "startup"
+    if is_startup:
+        probe = replace(probe, kind="command", command=probe.startup)
+    result = await run_probe(
+        probe,
+        target,
+        first=tracker.healthy is None,
+        needs_open_port=tracker.needs_open_port(since_start_ms),
+        run_http=run_http,
+    )
+    if is_startup and result.passed:
+        return ProbeResult(True, "no response yet to the first probe after the startup command")
+    return result
 
 
 async def run_probe(
@@ -217,10 +253,12 @@ async def _run_probe(
     except TimeoutError:
         if probe.kind == "command":
             return ProbeResult(False, f"{_describe_command(probe)} timed out after {timeout_s:g} s")
-        operation = (
-            f"GET {probe.path}" if probe.kind == "http" else f"connection to port {target.port}"
+        if probe.kind == "http":
+            detail = f"GET {probe.path} timed out after {timeout_s:g} s{_describe_host(probe)}"
+            return ProbeResult(False, detail)
+        return ProbeResult(
+            False, f"connection to port {target.port} timed out after {timeout_s:g} s"
         )
-        return ProbeResult(False, f"{operation} timed out after {timeout_s:g} s")
     except OSError as error:
         reason = os.strerror(error.errno).lower() if error.errno else str(error)
         if error.errno in _NODE_RESOURCE_ERRORS:
@@ -229,9 +267,8 @@ async def _run_probe(
         if probe.kind == "command":
             return ProbeResult(False, f"cannot run {_describe_command(probe)}: {reason}")
         if error.errno in (errno.EPIPE, errno.ECONNRESET):
-            return ProbeResult(
-                False, f"port {target.port} closed the connection without a response"
-            )
+            detail = f"port {target.port} closed the connection without a response"
+            return ProbeResult(False, detail + _describe_host(probe))
         is_refused = error.errno == errno.ECONNREFUSED
         hint = await _explain_refusal(target) if is_refused else ""
         return ProbeResult(
@@ -245,7 +282,9 @@ async def _run_probe(
         )
     except h11.RemoteProtocolError as error:
         reason = target.mask(str(error))
-        return ProbeResult(False, f"port {target.port} does not speak HTTP: {reason}")
+        return ProbeResult(
+            False, f"port {target.port} does not speak HTTP: {reason}{_describe_host(probe)}"
+        )
 
 
 async def _explain_refusal(target: ProbeTarget) -> str:
@@ -256,7 +295,13 @@ async def _explain_refusal(target: ProbeTarget) -> str:
 
 
 def _describe_command(probe: ProbeConfig) -> str:
-    return f"the health command {probe.command[0]}"
+    role = "startup" if probe.command == probe.startup else "health"
+    return f"the {role} command {probe.command[0]}"
+
+
+def _describe_host(probe: ProbeConfig) -> str:
+    """Return the end of a failure's message, unless the probe sent no host name."""
+    return f" for the host {probe.host}" if probe.kind == "http" and probe.host else ""
 
 
 async def _connect(target: ProbeTarget) -> socket.socket:
@@ -345,12 +390,13 @@ async def _probe_http(probe: ProbeConfig, target: ProbeTarget, *, first: bool) -
     make_result = partial(ProbeResult, has_response=True)
     address = f"http://{host}{path}"
     request_path = shown_path = path
+    for_host = _describe_host(probe)
     for _ in range(1 + MAX_REDIRECTS):
         response = await _get(
             target, request_path, host, https=address.startswith("https:"), first=first
         )
         if response is None:
-            return ProbeResult(False, f"GET {shown_path} received no response")
+            return ProbeResult(False, f"GET {shown_path} received no response{for_host}")
         message = f"GET {shown_path} returned {response.status}"
         if any(low <= response.status <= high for low, high in probe.status or ((200, 299),)):
             return make_result(True, message)
@@ -360,16 +406,16 @@ async def _probe_http(probe: ProbeConfig, target: ProbeTarget, *, first: bool) -
             address = urljoin(address, response.location)
             parts = urlsplit(address)
         except ValueError:
-            return make_result(False, f"{message}, a redirect to an invalid URL")
+            return make_result(False, f"{message}{for_host}, a redirect to an invalid URL")
         if parts.hostname != urlsplit(f"//{host}").hostname:
-            return make_result(not probe.status, f"{message}, a redirect to another host")
+            return make_result(not probe.status, f"{message}{for_host}, a redirect to another host")
         location = f"{parts.path or '/'}{'?' * bool(parts.query)}{parts.query}"
         request_path = quote(location, safe=_SAFE_PATH_CHARS)
         shown_path = quote(target.mask(location), safe=_SAFE_PATH_CHARS)
     else:
         return make_result(
             False,
-            f"GET {path} has too many redirects, the last to "
+            f"GET {path} has too many redirects{for_host}, the last to "
             f"{printable(target.mask(address))[:MAX_DETAIL_CHARS]}",
         )
     rejected = _HOST_REJECTED_RE.search(target.mask(response.body))
@@ -379,7 +425,7 @@ async def _probe_http(probe: ProbeConfig, target: ProbeTarget, *, first: bool) -
             f"{message}: the application rejects the host {host}",
             output=printable(rejected[0].strip())[:MAX_DETAIL_CHARS],
         )
-    if response.status in _REJECTION_STATUSES:
+    if probe.host or response.status in _REJECTION_STATUSES:
         # Many servers do not mention the host that they reject.
         message += f" for the host {host}"
     return make_result(False, message)
@@ -458,7 +504,7 @@ async def _read_body_start(connection: h11.Connection, sock: socket.socket) -> s
 
 class HealthTracker(msgspec.Struct):
     """Derives health from consecutive probe results. `healthy` is None until a pass or the
-    deadline.
+    deadline. With a `startup` command, `stage` says which pass is still missing.
     """
 
     probe: ProbeConfig
@@ -466,6 +512,11 @@ class HealthTracker(msgspec.Struct):
     healthy: bool | None = None
     passes: int = 0
     failures: int = 0
+    stage: Literal["startup", "first_pass", "ordinary"] = "startup"
+
+    def __post_init__(self) -> None:
+        if not self.probe.startup:
+            self.stage = "ordinary"
 
     def needs_open_port(self, since_start_ms: int) -> bool:
         """Return True if it is too early to run a command while the port is closed."""
@@ -477,8 +528,12 @@ class HealthTracker(msgspec.Struct):
         before = self.healthy
         if result.is_node_fault or result.port_closed:
             return False
-        if result.passed:
-            self.passes = self.passes + 1
+        if result.passed and self.stage == "startup":
+            self.stage = "first_pass"
+            self.failures = 0
+        elif result.passed:
+            self.stage = "ordinary"
+            self.passes += 1
             self.failures = 0
             if self.passes >= self.probe.healthy:
                 self.healthy = True

@@ -156,7 +156,7 @@ async def ensure_container_record(
         | {STDOUT_LABEL: spec.stdout, STDERR_LABEL: spec.stderr}
         | ({STDIN_LABEL: spec.stdin} if spec.stdin else {})
         | ({GROUPS_LABEL: " ".join(map(str, group_ids))} if group_ids else {})
-        | {STOP_SIGNAL_LABEL: spec.image.config.stop_signal}
+        | {STOP_SIGNAL_LABEL: spec.stop_signal or spec.image.config.stop_signal}
         | {CGROUP_LABEL: spec.cgroup, CPU_MAX_LABEL: str(spec.cpu_max_milli)}
         | {ANONYMOUS_VOLUMES_LABEL: msgspec.json.encode(preserved_paths).decode()},
         snapshotter=client.snapshotter,

@@ -33,9 +33,13 @@ class SentSignal(msgspec.Struct, frozen=True):
     is_caught: bool
 
 
+def get_bundle_dir(client: ContainerdClient, container_id: str) -> Path:
+    """Return the directory that lasts exactly as long as a container's current start."""
+    return daemon_paths(client.runc_root.parent).bundles_dir / client.namespace / container_id
+
+
 def get_sent_signal_path(client: ContainerdClient, container_id: str) -> Path:
-    bundles_dir = daemon_paths(client.runc_root.parent).bundles_dir
-    return bundles_dir / client.namespace / container_id / "mill-stop-signal"
+    return get_bundle_dir(client, container_id) / "mill-stop-signal"
 
 
 def load_sent_signal(path: Path) -> SentSignal | None:

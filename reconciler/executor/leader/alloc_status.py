@@ -17,6 +17,7 @@ from reconciler.fsm.state_records import Allocation, AllocStatus
 from reconciler.language.spec import ServiceSpec, Workload
 from reconciler.language.value_formatting import format_size
 from reconciler.plan.diff import UNCONFINED_SETTING
+from reconciler.plan.stored_reasons import is_probe_timeout
 
 SIGKILL_EXIT_CODE = 128 + signal.SIGKILL
 MIN_PLANNED_RUN_S = 1.0
@@ -285,3 +286,10 @@ def describe_alloc_failure(report: AllocReport, spec: Workload | None = None) ->
     if report.phase == "running":
         return f"unhealthy: {report.detail}"
     return report.error or describe_container_exit(report, spec)
+
+
+def suggest_longer_probe_timeout(reason: str) -> str:
+    """Return the end of a rollback's message, for a `reason` from `describe_alloc_failure`."""
+    if not is_probe_timeout(reason):
+        return ""
+    return "; if it only responds slowly, raise its health `timeout`"

@@ -45,6 +45,7 @@ from reconciler.language.spec import (
     Workload,
 )
 from reconciler.plan.first_starts import get_health_deadline_ms
+from reconciler.plan.probe_hosts import select_probe_host
 from reconciler.plan.restart_policy import get_start_deadline_ms, needs_fresh_root
 from reconciler.versioned_structs import copy_shared_fields
 
@@ -309,12 +310,9 @@ def _secret_pins(state: State, alloc: AllocOrRun) -> tuple[PinnedSecretVersion, 
 def build_health_probe(spec: ServiceSpec) -> ProbeConfig:
     """Return the health probe that an agent runs for the service's allocations."""
     return ProbeConfig(
-        **copy_shared_fields(spec.health, ProbeConfig),
+        **copy_shared_fields(spec.health, ProbeConfig, "host"),
         eager_ms=spec.bake_ms + FAST_PROBE_MARGIN_MS,
-        host=next(
-            (route.host for route in spec.routes if "*" not in route.host and not route.redirect),
-            "",
-        ),
+        host=select_probe_host(spec),
     )
 
 

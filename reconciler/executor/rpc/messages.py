@@ -81,6 +81,7 @@ class ProbeConfig(VersionedStruct, frozen=True, kw_only=True):
     eager_ms: int = 3_000
     host: str = ignorable_by_older_nodes("")
     status: tuple[tuple[int, int], ...] = added_in_format(17, ())
+    startup: tuple[str, ...] = added_in_format(19, ())
 
 
 class ContainerMount(VersionedStruct, frozen=True, kw_only=True):
@@ -315,6 +316,8 @@ class AllocReport(VersionedStruct, frozen=True, tag="alloc", kw_only=True):
     """It is not healthy, but its HTTP probes get responses, with any status and even late."""
     is_busy: bool = ignorable_by_older_nodes(False)
     """Its HTTP probes time out, but one of them has recently passed late."""
+    awaits_first_pass: bool = added_in_format(19, False)
+    """Its `startup` command has passed, but no probe of its ordinary check has."""
 
 
 class PullReport(VersionedStruct, frozen=True, tag="pull", kw_only=True):

@@ -206,7 +206,7 @@ async def serve_routes(
         (
             {("/", "http"): "302 /login", ("/login", "http"): "500"},
             False,
-            "GET /login returned 500",
+            "GET /login returned 500 for the host app.example.com",
         ),
         (
             {("/", "http"): "301 https://app.example.com/", ("/", "https"): "200"},
@@ -216,17 +216,18 @@ async def serve_routes(
         (
             {("/", "http"): "301 https://app.example.com/", ("/", "https"): "301 /"},
             False,
-            "GET / has too many redirects, the last to https://app.example.com/",
+            "GET / has too many redirects for the host app.example.com, "
+            "the last to https://app.example.com/",
         ),
         (
             {("/", "http"): "302 https://login.example.com/"},
             True,
-            "GET / returned 302, a redirect to another host",
+            "GET / returned 302 for the host app.example.com, a redirect to another host",
         ),
         (
             {("/", "http"): "302 http://["},
             False,
-            "GET / returned 302, a redirect to an invalid URL",
+            "GET / returned 302 for the host app.example.com, a redirect to an invalid URL",
         ),
     ],
 )
@@ -381,3 +382,10 @@ async def test_status_lists_the_codes_that_pass(status, response: bytes, passed:
     async with serve_response(b"HTTP/1.1 " + response + b"\r\n\r\n") as target:
         result = await run_probe(ProbeConfig(kind="http", path="/", status=status), target)
     assert result.passed is passed
+
+
+async def test_probe_that_times_out_names_its_host() -> None:
+    probe = ProbeConfig(kind="http", path="/", host="acme.test", timeout_ms=10)
+    with socket.create_server(("127.0.0.1", 0)) as listening:
+        result = await run_probe(probe, make_target(listening.getsockname()[1]))
+    assert result.description == "GET / timed out after 0.01 s for the host acme.test"

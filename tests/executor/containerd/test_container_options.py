@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from reconciler.errors import Unprocessable
 from reconciler.executor.containerd.client import ContainerdClient, ContainerRuntimeError
@@ -261,6 +262,20 @@ async def test_program_below_an_init_that_has_run_for_a_while_gets_its_stop_sign
     process_exit = await stop_container(client, "one", 30)
     assert process_exit is not None
     assert process_exit.code == 7
+
+
+async def test_stop_signal_overrides_that_of_the_image(
+    client: ContainerdClient, pulled_shell_image: PulledImage, tmp_path: Path
+) -> None:
+    script = "trap 'exit 7' QUIT TERM; trap 'exit 8' USR1; busybox sleep 1000 & wait"
+    config = replace(pulled_shell_image.config, stop_signal="SIGQUIT")
+    spec = ContainerSpecFactory(tmp_path, replace(pulled_shell_image, config=config)).spec(
+        entrypoint=("/bin/busybox", "sh", "-c", script), stop_signal="SIGUSR1"
+    )
+    await create_and_start(client, spec)
+    process_exit = await stop_container(client, "one", 30)
+    assert process_exit is not None
+    assert process_exit.code == 8
 
 
 async def test_privileged_container_can_mount_and_access_host_devices(

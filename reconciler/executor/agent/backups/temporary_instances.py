@@ -9,7 +9,11 @@ from ipaddress import ip_address
 
 from reconciler.errors import MillError
 from reconciler.executor.agent.container_runtime_interface import ContainerRuntime
-from reconciler.executor.agent.health_probes import HealthTracker, next_probe_delay_ms, run_probe
+from reconciler.executor.agent.health_probes import (
+    HealthTracker,
+    next_probe_delay_ms,
+    run_next_probe,
+)
 from reconciler.executor.rpc.messages import StartRequest
 
 TAIL_LINES = 5
@@ -127,8 +131,7 @@ async def _probe_until_decided(runtime: ContainerRuntime, request: StartRequest)
     while True:
         since_ms = round((loop.time() - started_at) * 1000)
         await asyncio.sleep(next_probe_delay_ms(request.probe, since_ms, eager=True) / 1000)
-        needs_open_port = tracker.needs_open_port(round((loop.time() - started_at) * 1000))
-        result = await run_probe(request.probe, target, first=True, needs_open_port=needs_open_port)
+        result = await run_next_probe(tracker, target, round((loop.time() - started_at) * 1000))
         tracker.record_probe_result(result, round((loop.time() - started_at) * 1000))
         if tracker.healthy is not None:
             detail = f" ({result.output.strip()})" if result.output.strip() else ""

@@ -99,7 +99,7 @@ class ImagePullStage(msgspec.Struct, frozen=True):
         for alloc in state.allocs_of_deploy(self.ctx.deploy_id):
             spec = state.spec_of_alloc(alloc)
             block = self._health_blocks.get(alloc.digest)
-            if block and spec is not None and spec.health.kind == "tcp":
+            if block and spec is not None and spec.health.kind == "tcp" and not spec.health.startup:
                 warnings.add(
                     f"{spec.name} only checks its port, and not its image's HEALTHCHECK. To use "
                     f"that, give the service this block: {block}"

@@ -15,9 +15,11 @@ import msgspec
 from reconciler.executor.leader.alloc_status import (
     AllocCondition,
     alloc_condition_from_report,
+    describe_alloc_failure,
     describe_container_exit,
     is_planned_exit,
     next_alloc_status,
+    suggest_longer_probe_timeout,
 )
 from reconciler.executor.leader.container_start_request import alloc_start_request
 from reconciler.executor.leader.deploy.image_pull_stage import ImagePullStage
@@ -48,6 +50,7 @@ from reconciler.plan.first_starts import (
     describe_slow_first_start,
     get_health_deadline_ms,
     list_warnings_about_reuse,
+    may_prepare_data,
 )
 from reconciler.plan.missing_containers import describe_missing_container
 from reconciler.plan.stop_first import select_slot_to_stop
@@ -62,6 +65,9 @@ from reconciler.util.event_loop_stalls import MIN_STALL_S, StallMeter
 
 START_TIMEOUT_S = 60.0
 """A node has failed a waiting allocation if it starts no container at all for this long."""
+FIRST_PASS_TIMEOUT_S = 60.0
+"""A server that has passed its `startup` command, and fails its check for this long, is
+misconfigured. Its `deadline` is meant for a recovery, and may be an hour."""
 RUNTIME_RECOVERY_TIMEOUT_S = 15.0
 """Long enough for containerd to restart and pass its next check."""
 STOP_CONFIRM_TIMEOUT_S = 5.0
@@ -326,7 +332,9 @@ class ContainerStartStage(msgspec.Struct):
         marked_healthy = False
         spec = self.ctx.get_service_spec(change)
         deadline_s = get_health_deadline_ms(self.ctx.ledger.state, spec) / 1000
-        deadline = _StartupDeadline(self.ctx, self._stalls, deadline_s)
+        prepares_data = may_prepare_data(self.ctx.ledger.state, spec, first.digest)
+        first_pass_s = math.inf if prepares_data else FIRST_PASS_TIMEOUT_S
+        deadline = _StartupDeadline(self.ctx, self._stalls, deadline_s, first_pass_s)
         while True:
             await self._wait_for_progress_batch(first.id)
             next_report = self.ctx.agents.event_for_next_report_about(first.id)
@@ -358,7 +366,7 @@ class ContainerStartStage(msgspec.Struct):
                 continue
             if report is not None and is_planned_exit(alloc, report):
                 marked_healthy = False
-                deadline = _StartupDeadline(self.ctx, self._stalls, deadline.deadline_s)
+                deadline = _StartupDeadline(self.ctx, self._stalls, deadline_s, first_pass_s)
                 replicas.mark_restarting(alloc.slot)
                 await self.ctx.try_propose_command(
                     c.SetAllocStatus(
@@ -589,7 +597,7 @@ class ContainerStartStage(msgspec.Struct):
             raise self._alloc_failure_error(
                 alloc,
                 report,
-                f"{alloc.id} on {alloc.node} was not healthy within {deadline.deadline_s:g} s: "
+                f"{alloc.id} on {alloc.node} {deadline.describe_expiry()}: "
                 f"{detail or report.detail or 'no response yet'}",
             ) from None
 
@@ -614,6 +622,8 @@ class ContainerStartStage(msgspec.Struct):
     def _alloc_failure_error(
         self, alloc: Allocation, report: AllocReport | None, reason: str
     ) -> DeployFailedError:
+        if report is not None:
+            reason += suggest_longer_probe_timeout(describe_alloc_failure(report))
         return DeployFailedError(
             DeployFailure(
                 reason=reason,
@@ -631,11 +641,14 @@ class _StartupDeadline(msgspec.Struct):
     It has `deadline_s` from its container's start to its first passed health check. Until that
     start it has START_TIMEOUT_S from the node's latest container start, because simultaneous starts
     queue behind each other. Time in which the leader's event loop stalled does not count.
+    Once its `startup` command has passed, it has at most `first_pass_s` more.
     """
 
     ctx: DeployContext
     stalls: StallMeter
     deadline_s: float
+    first_pass_s: float
+    _first_pass_due: float = math.inf
     _waiting_since: float = -1.0
     _running_since: float | None = None
     _passed: bool = False
@@ -652,6 +665,12 @@ class _StartupDeadline(msgspec.Struct):
         """Record that the allocation has become healthy, which lifts the deadline."""
         self._passed = True
 
+    def describe_expiry(self) -> str:
+        """Name the limit that ends first, as a phrase to follow the allocation's name."""
+        if self._first_pass_due < (self._running_since or 0.0) + self.deadline_s:
+            return f"passed `startup`, but not its health check in the next {self.first_pass_s:g} s"
+        return f"was not healthy within {self.deadline_s:g} s"
+
     def remaining_s(self, alloc: Allocation, report: AllocReport | None) -> float:
         """Return the seconds until the deadline, or infinity once the allocation is healthy."""
         now = self.ctx.ledger.clock.monotonic()
@@ -661,10 +680,15 @@ class _StartupDeadline(msgspec.Struct):
         stalled_s = self.stalls.stalled_s - self._stalled_before_s
         if self._passed and alloc.status == "healthy":
             return math.inf
+        if report is not None and report.awaits_first_pass:
+            self._first_pass_due = min(self._first_pass_due, now - stalled_s + self.first_pass_s)
+        else:
+            self._first_pass_due = math.inf
         if report is not None and report.phase == "running":
             if self._running_since is None:
                 self._running_since = now - report.since_start_s
-            return self._running_since + self.deadline_s + stalled_s - now
+            due = min(self._running_since + self.deadline_s, self._first_pass_due)
+            return due + stalled_s - now
         self._running_since = None
         agent = self.ctx.agents.get_if_connected(alloc.node)
         if agent is None:

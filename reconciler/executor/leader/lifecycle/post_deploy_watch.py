@@ -15,6 +15,7 @@ from reconciler.executor.leader.agent_connections import AgentPool
 from reconciler.executor.leader.alloc_status import (
     alloc_condition_from_report,
     describe_alloc_failure,
+    suggest_longer_probe_timeout,
 )
 from reconciler.executor.leader.deploy.stage_context import run_for_each_deploy
 from reconciler.executor.leader.lifecycle.error_rate_monitor import (
@@ -506,7 +507,8 @@ class PostDeployWatchController(msgspec.Struct):
         desired = state.desired_replicas(spec) if spec else 0
         return DeployFailure(
             reason=f"{failed_alloc.id} on {failed_alloc.node} {reason}; {healthy_count} of "
-            f"{desired} replicas remained healthy after the switch",
+            f"{desired} replicas remained healthy after the switch"
+            + suggest_longer_probe_timeout(reason),
             service=failed_alloc.service,
             alloc=failed_alloc.id,
             node=failed_alloc.node,
