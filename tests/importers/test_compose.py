@@ -705,7 +705,7 @@ def test_unsupported_keys_are_reported_in_comments() -> None:
         + """\
         sysctls: {vm.swappiness: 1}
         network_mode: "service:vpn"
-        stop_signal: SIGINT
+        pid: host
         unheard_of: 1
         x-mine: 1
         networks: [front]
@@ -714,7 +714,7 @@ def test_unsupported_keys_are_reported_in_comments() -> None:
     for expected in (
         "vm.swappiness applies to the whole machine",
         "shared another container's network",
-        "STOPSIGNAL",
+        "its own PID namespace",
         "whether it is needed: unheard_of",
     ):
         assert expected in text

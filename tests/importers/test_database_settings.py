@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import shutil
-import socket
 import subprocess
 import textwrap
 from pathlib import Path
@@ -27,21 +26,14 @@ def read_service(text: str) -> ServiceSpec:
     return read_manifest({"app.mill": text.encode()}).require_valid().services[0]
 
 
-def generate_service(name: str, **changes: object) -> ServiceSpec:
-    blocks, _ = describe_service(SERVERS[name]._replace(**changes), "db")
+def generate_service(name: str) -> ServiceSpec:
+    blocks, _ = describe_service(SERVERS[name], "db")
     return read_service(render_manifest(blocks, []))
 
 
-def passes_check(spec: ServiceSpec, shm: Path, **env: str) -> bool:
-    command = [word.replace("/dev/shm", str(shm)) for word in spec.health.command]
-    return subprocess.call(command, env={"PATH": f"{shm}:/usr/bin:/bin", **env}) == 0
-
-
-def listen(listener: socket.socket) -> int:
-    listener.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"lo")
-    listener.bind(("0.0.0.0", 0))
-    listener.listen()
-    return listener.getsockname()[1]
+def passes_check(spec: ServiceSpec, programs: Path, **env: str) -> bool:
+    env["PATH"] = f"{programs}:/usr/bin:/bin"
+    return subprocess.call(spec.health.startup, env=env) == 0
 
 
 @pytest.mark.parametrize("name", SERVERS)
@@ -60,11 +52,9 @@ def test_check_needs_readiness_once_and_then_only_the_port(
 ) -> None:
     (tmp_path / client).write_text("#!/bin/sh\nexit $CODE\n")
     (tmp_path / client).chmod(0o755)
-    with socket.socket() as listener:
-        spec = generate_service(name, port=listen(listener))
-        results = [passes_check(spec, tmp_path, CODE=code) for code in "11012"]
-    assert results == [False, False, True, True, True]
-    assert not passes_check(spec, tmp_path, CODE="0")
+    spec = generate_service(name)
+    assert [passes_check(spec, tmp_path, CODE=code) for code in "10"] == [False, True]
+    assert (spec.health.kind, spec.health.timeout_ms) == ("tcp", 300_000)
 
 
 @pytest.mark.slow
@@ -82,9 +72,9 @@ def test_real_redis_is_not_ready_while_it_loads(tmp_path: Path) -> None:
         return subprocess.run(argv, capture_output=True, text=True, check=False).stdout
 
     command = ["redis-server", *options.split(), "--requirepass", "x"]
-    with socket.socket() as listener, subprocess.Popen(command, cwd=tmp_path) as server:
+    with subprocess.Popen(command, cwd=tmp_path) as server:
         try:
-            spec = generate_service("redis", port=listen(listener))
+            spec = generate_service("redis")
             wait_until(lambda: "LOADING" in send("get", "n"), str, 30)
             assert not passes_check(spec, tmp_path, REDIS_PASSWORD="x")
             send("config", "set", "key-load-delay", "0")
@@ -142,10 +132,33 @@ def test_imported_database_gets_time_to_stop_unless_the_file_states_one(
     ("settings", "may_wait"),
     [
         ("image: postgres:17", False),
-        ("image: bitnami/postgresql", True),
+        ("image: bitnami/postgresql", False),
         ("image: redis, command: sh -c 'cd /data; redis-server'", True),
         ("image: redis, command: sh -c 'cd /data; exec redis-server'", False),
     ],
 )
 def test_import_names_a_database_that_may_ignore_its_signal(settings: str, may_wait: bool) -> None:
     assert ("Each stop may take" in run_import(stack(f"db: {{{settings}}}")).text) is may_wait
+
+
+@pytest.mark.parametrize(
+    ("settings", "signal", "timeout_s"),
+    [
+        ("image: postgres:17", "SIGINT", 300),
+        ("image: bitnami/postgresql", "SIGINT", 300),
+        ("image: bitnami/postgresql, stop_grace_period: 1m", "SIGINT", 60),
+        ("image: postgres:17, stop_signal: SIGTERM", "SIGTERM", 300),
+        ("image: postgres:17, command: sh -c 'cd /; exec postgres'", "SIGINT", 300),
+        ("image: postgres:17, command: sh -c 'cd /; postgres'", "SIGINT", 10),
+        ("image: postgres:17, entrypoint: [bash], command: [-c, 'cd; postgres']", "SIGINT", 10),
+        ("image: postgres:17, command: pg_receivewal", "", 10),
+        ("image: redis, command: sh -c 'cd /data; redis-server'", "", 300),
+        ("image: nginx, stop_signal: 3", "SIGQUIT", 10),
+        ("image: nginx, stop_signal: SIGNONE", "", 10),
+    ],
+)
+def test_import_keeps_a_stop_signal_and_gives_postgres_one(
+    settings: str, signal: str, timeout_s: int
+) -> None:
+    spec = import_service(stack(f"db: {{{settings}}}"), "db")
+    assert (spec.stop_signal, spec.stop_timeout_ms) == (signal, 1000 * timeout_s)

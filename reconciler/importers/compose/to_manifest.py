@@ -278,10 +278,11 @@ def infer_dependencies(services: list[ImportedService]) -> dict[str, set[str]]:
 
 
 def convert_lifecycle_settings(service: ImportedService, dependencies: set[str]) -> None:
-    """Convert `depends_on`, the health check, the replica count and the stop timeout."""
+    """Convert `depends_on`, the health check, the replica count and the settings of a stop."""
     block = service.block
     if dependencies:
         block.attributes["depends_on"] = sorted(dependencies)
+    _convert_stop_signal(service)
     if service.is_task:
         for name in _SERVICE_ONLY_ATTRIBUTES:
             block.attributes.pop(name, None)
@@ -321,6 +322,18 @@ def convert_lifecycle_settings(service: ImportedService, dependencies: set[str])
     ports.add_udp_health_check(service)
 
 
+def _convert_stop_signal(service: ImportedService) -> None:
+    block = service.block
+    is_server = not service.is_task and service.runs_image_server != "no"
+    if name := service.get_setting_text("stop_signal"):
+        block.attributes["stop_signal"] = name
+    elif is_server and service.known.program == "postgres":
+        block.attributes["stop_signal"] = "SIGINT"
+        block.add_comment(
+            "After SIGTERM, PostgreSQL waits for all clients to leave.", "stop_signal"
+        )
+
+
 def _is_database_with_data(service: ImportedService) -> bool:
     """Return True for a known database that stores data.
 
@@ -337,15 +350,22 @@ def _is_database_with_data(service: ImportedService) -> bool:
 def _add_database_stop_timeout(service: ImportedService) -> None:
     """Give a database the time to stop, with a comment if it may spend that time waiting."""
     block = service.block
-    block.attributes["stop_timeout"] = DATABASE_STOP_TIMEOUT
     command = str([block.attributes.get(name) for name in ("entrypoint", "command")])
-    if re.search(r"sh', '-\w*c'", command) and "exec " not in command:
-        remedy = "the shell starts the server with `exec`"
-    elif service.known.program == "postgres" and "bitnami" in service.base:
-        remedy = "the image has STOPSIGNAL SIGINT"  # SIGTERM waits for all clients to leave
-    else:
+    is_behind_shell = re.search(r"sh'\W+-\w*c'", command) and "exec " not in command
+    if is_behind_shell and service.known.program == "postgres":
+        # A shell catches SIGINT, and goes on waiting for the server.
+        block.add_comment(
+            "A shell may not pass this signal on. Start the server with `exec`, and then\n"
+            f"allow a last checkpoint with a `stop_timeout` of {DATABASE_STOP_TIMEOUT}.",
+            "stop_signal",
+        )
         return
-    block.add_comment(f"Each stop may take this long, unless {remedy}.", "stop_timeout")
+    block.attributes["stop_timeout"] = DATABASE_STOP_TIMEOUT
+    if is_behind_shell:
+        block.add_comment(
+            "Each stop may take this long, unless the shell starts the server with `exec`.",
+            "stop_timeout",
+        )
 
 
 def _convert_healthcheck(service: ImportedService) -> None:
@@ -476,7 +496,6 @@ _UNSUPPORTED_KEY_ADVICE = {
     "dns_opt": "containers use the node's resolver options.",
     "pid": "each container has its own PID namespace.",
     "ipc": "each container has its own shared memory; set its size with `shm_size`.",
-    "stop_signal": "set STOPSIGNAL in the image.",
     "userns_mode": "containers use the node's user namespace.",
     "cgroup": "each container has its own cgroup.",
     "runtime": "containers run with runc; to use a GPU, list its CDI name in `devices`.",

@@ -272,6 +272,7 @@ def _service_rules(service: ImportedService) -> CoverageRule:
         "healthcheck": "health" in inner
         and patterns_of_converted_keys("test interval timeout retries start_period disable"),
         "stop_grace_period": "stop_timeout" in attributes,
+        "stop_signal": "stop_signal" in attributes,
     }
 
 

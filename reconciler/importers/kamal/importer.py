@@ -78,6 +78,7 @@ _COMPOSE_KEY_BY_DOCKER_OPTION = {
     "hostname": "hostname",
     "security-opt": "security_opt",
     "volume": "volumes",
+    "stop-signal": "stop_signal",
     "stop-timeout": "stop_grace_period",
 }
 """Maps `docker run` options to the equivalent Compose keys."""

@@ -25,6 +25,7 @@ NETWORKS_ADVICE = "After `mill init --cidr`, name that network instead. Add any 
 HOPS_ADVICE = "This trusts one hop, also with `mill init --cidr`. Add one for each outer proxy."
 UNROUTED_PATH = "/.well-known/mill-health"
 """The dot and the second part keep it from matching a route such as `/<slug>`."""
+_GUNICORN_HANG = "gunicorn's port stays open while all of its threads hang"
 
 
 class CodeMatch(NamedTuple):
@@ -85,6 +86,9 @@ class Checklist(msgspec.Struct):
     """Request headers that the server would accept from the ingress, but that a client can set."""
     has_uncontrolled_caching: bool = False
     """Whether the server sends files with ETag and Last-Modified, but without Cache-Control."""
+    port: int = 0
+    """The port on which a framework is configured to listen, or 0 if no framework decides."""
+    needs_sticky_route: bool = False
 
     def set_default(self, variable: str, value: str, reason: str) -> None:
         """Set a variable, unless the project's command or Dockerfile does."""
@@ -121,13 +125,13 @@ class Checklist(msgspec.Struct):
         """Add the tested command of a job queue. `values` must be quoted for a shell."""
         self.workers[process] = find_setup("worker", *packages).template.format(**values)
 
-    def create_response_check(self) -> ManifestOutputBlock:
-        """Return a check for gunicorn that any response passes, except for a server error."""
+    def create_response_check(self, cause: str = _GUNICORN_HANG) -> ManifestOutputBlock:
+        """Return a check that any response passes, except for a server error."""
         health = ManifestOutputBlock(
             "health", attributes={"path": self.neutral_path, "status": "200-499"}
         )
         health.add_comment(
-            "gunicorn's port stays open while all of its threads hang, so check for a response.\n"
+            f"{cause}, so check for a response.\n"
             "Even a 404 passes. Better: a path that returns 2xx, without `status`."
         )
         return health

@@ -151,8 +151,6 @@ _REDIS_COMMAND = (
     '--requirepass "$REDIS_PASSWORD"'
 )
 """The image's entrypoint drops root. The append-only file keeps recent jobs through a crash."""
-_READY_MARKER = "/dev/shm/ready"  # noqa: S108  # in the container
-"""Each start empties this directory, whereas the root file system survives a restart."""
 
 
 def find_database_servers(dependencies: set[str]) -> list[DatabaseServer]:
@@ -226,19 +224,14 @@ def _create_health_block(server: DatabaseServer) -> ManifestOutputBlock:
     """Return a check that waits for readiness once for each start, and then only needs the port.
 
     A lasting readiness check would unroute a busy server, and restart one that recovers from a
-    crashed session. The images share no program that only connects, so the check reads the kernel's
-    table of sockets. Its timeout is long because even a shell starts slowly on a stalled disk.
+    crashed session. The timeout is long because even a shell starts slowly on a stalled disk.
     """
     health = ManifestOutputBlock("health")
     if server.readiness_command:
-        script = (
-            f"test -e {_READY_MARKER} || {server.readiness_command} && : >{_READY_MARKER} "
-            f"&& exec grep -q ' 0*:{server.port:04X} ' /proc/net/tcp*"
-        )
-        health.attributes = {"command": ("sh", "-c", script), "timeout": "5m"}
+        health.attributes = {"startup": ("sh", "-c", server.readiness_command), "timeout": "5m"}
         health.add_comment(
-            "Wait until it is ready. Then check only the port (in hexadecimal), so that a busy\n"
-            "or recovering server is not restarted."
+            "Wait until it is ready. Then check only the port, so that a busy or recovering\n"
+            "server is not restarted."
         )
     else:
         health.attributes["tcp"] = True

@@ -32,6 +32,7 @@ from reconciler.importers.project.languages.go import check_go, detect_go
 from reconciler.importers.project.languages.javascript import detect_nodejs
 from reconciler.importers.project.languages.javascript_frameworks import check_javascript
 from reconciler.importers.project.languages.python import detect_python
+from reconciler.importers.project.languages.python_data_apps import check_data_app
 from reconciler.importers.project.languages.python_frameworks import check_python
 from reconciler.importers.project.languages.ruby import check_ruby, detect_ruby
 from reconciler.importers.project.languages.static_sites import detect_static_site
@@ -119,6 +120,7 @@ def fill_checklist(
             )
         for check in (check_django, check_ruby, check_python, check_javascript, check_go):
             check(checklist)
+        check_data_app(checklist, app.port)
         if source := find_loopback_listener(project.sources):
             checklist.add_todo(f"{source} listens only on localhost. Make it listen on 0.0.0.0.")
     if app.needs_init and project.dockerfile and "package.json" in list_project_root(directory):

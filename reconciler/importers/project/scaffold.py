@@ -37,6 +37,11 @@ from reconciler.importers.project.directory import (
     read_json_object,
     read_sources,
 )
+from reconciler.importers.project.inference import (
+    allow_slow_probes,
+    compute_watch_minutes,
+    has_inference_library,
+)
 from reconciler.importers.project.languages.ruby import list_seed_todos
 from reconciler.importers.project.procfiles import entrypoint_runs_arguments, read_procfile
 from reconciler.importers.project.settings import (
@@ -164,6 +169,7 @@ class _ScaffoldBuilder:
             variables={**(options.development_env or {}), **self._project.variables}
         )
         self._checklist = fill_checklist(self._project, app, self._host, has_tls=options.tls)
+        self._runs_model = not app.is_static and has_inference_library(self._project.dependencies)
         self._databases = DatabasePlan(
             self._project,
             list(filter(None, neighbours.values())),
@@ -203,7 +209,8 @@ class _ScaffoldBuilder:
         is_routed = any(block.kind == "route" for block in blocks[0].blocks)
         # A service with a volume is recreated, and so cannot be watched.
         if is_routed and not storage.mounts:
-            add_watch(blocks[0])
+            health = next(block for block in blocks[0].blocks if block.kind == "health")
+            add_watch(blocks[0], compute_watch_minutes(health) if self._runs_model else 1)
         start_steps = self._create_start_steps()
         blocks += [self._create_process(*process) for process in processes.items()]
         self._add_shared_settings(blocks, storage.mounts)
@@ -388,7 +395,10 @@ class _ScaffoldBuilder:
         app = self._app
         project = self._project
         port = app.port
-        if not app.is_port_known and (fixed_port := find_fixed_port(project.sources)):
+        if 0 < self._checklist.port < 65536:
+            port = self._checklist.port
+            self._assumptions = [text for text in self._assumptions if "no EXPOSE" not in text]
+        elif not app.is_port_known and (fixed_port := find_fixed_port(project.sources)):
             port = fixed_port
             self._assumptions = [
                 *(text.partition(" and listens on ")[0] for text in self._assumptions),
@@ -440,6 +450,9 @@ class _ScaffoldBuilder:
 
     def _create_route(self) -> ManifestOutputBlock:
         route = ManifestOutputBlock("route", self._host, {"tls": True} if self._options.tls else {})
+        if self._checklist.needs_sticky_route:
+            route.attributes["sticky"] = True
+            route.add_comment("A session and its uploads exist in only one replica.", "sticky")
         if repeats := [name for name, value in self._env.items() if self._host in str(value)]:
             route.add_comment(f"If you change this host, change it in {', '.join(repeats)} too.")
         if "--from=build" in self._app.dockerfile and self._app.is_static:
@@ -479,7 +492,6 @@ class _ScaffoldBuilder:
 
     def _create_health_block(self) -> ManifestOutputBlock:
         app = self._app
-        project = self._project
         own_dockerfile = "" if app.dockerfile else self._directory.read_text(app.dockerfile_name)
         check = read_health_check(own_dockerfile or "", {})
         if check.command:
@@ -487,7 +499,15 @@ class _ScaffoldBuilder:
                 "health", attributes={"command": check.command, **check.convert_timings()}
             )
             health.add_comment(f"The HEALTHCHECK of the {app.dockerfile_name}.")
-            return health
+        else:
+            health = self._create_network_check()
+        if self._runs_model and not check.timeout_s:
+            allow_slow_probes(health)
+        return health
+
+    def _create_network_check(self) -> ManifestOutputBlock:
+        app = self._app
+        project = self._project
         path = app.health_path or (
             "/" if app.is_static or has_root_route(project.sources, project.dependencies) else ""
         )
@@ -496,6 +516,8 @@ class _ScaffoldBuilder:
         if not path and "gunicorn" in self._checklist.start:
             self._todos += self._checklist.neutral_path_todos
             return self._checklist.create_response_check()
+        if not path and self._runs_model:
+            return self._checklist.create_response_check("The port stays open while a model hangs")
         health = ManifestOutputBlock("health", attributes={"path": path} if path else {"tcp": True})
         health.add_comment(
             "Use any path that returns 2xx when the app is ready."

@@ -19,6 +19,7 @@ from reconciler.importers.project.directory import (
     read_code,
     read_sources,
 )
+from reconciler.importers.project.languages.python_data_apps import GRADIO_LAUNCH_PATTERN
 from reconciler.importers.project.languages.python_packages import list_installed_packages
 from reconciler.importers.project.procfiles import read_procfile
 from reconciler.importers.project.settings import find_django_settings
@@ -224,6 +225,11 @@ def _python_start_command(
         ),
         "",
     )
+    for path in [name] if name else _candidate_app_modules(directory):
+        if re.search(GRADIO_LAUNCH_PATTERN, read_code(directory, path), re.MULTILINE):
+            script = shlex.quote(f"./{path}" if path.startswith("-") else path)
+            steps = _server_install_steps("gradio", dependencies)
+            return " (Gradio)", f"python {script}", f"{path} is the entry point", steps
     scripts = _read_pyproject(directory).get("scripts")
     if not name and isinstance(scripts, dict) and _is_package(directory):
         for script in filter(str.isprintable, scripts):
