@@ -131,8 +131,11 @@ def build_postgres_image(
     )
 
 
-def build_mariadb_image() -> BuiltTestImage:
+def build_mariadb_image(
+    entrypoint: str = MYSQL, extra_files: Iterable[LayerFile] = ()
+) -> BuiltTestImage:
     names = "sbin/mariadbd bin/mariadb bin/mariadb-dump bin/my_print_defaults bin/resolveip"
+    names += " bin/mysql bin/mysqladmin"
     data = [Path("/usr/bin/mariadb-install-db")]
     for share in (Path("/usr/share/mysql"), Path("/usr/share/mariadb")):
         data += [*share.glob("*.sql"), *share.glob("english/*")]
@@ -143,7 +146,9 @@ def build_mariadb_image() -> BuiltTestImage:
         "--skip-test-db --cross-bootstrap",
         "OPTIONS": "--innodb-log-file-size=4M --skip-name-resolve",
     }
-    return _build_mysql([Path("/usr", name) for name in names.split()], data, variables)
+    return _build_mysql(
+        [Path("/usr", name) for name in names.split()], data, variables, entrypoint, extra_files
+    )
 
 
 def build_mysql_image() -> BuiltTestImage:
@@ -178,10 +183,14 @@ def build_sqlite_image() -> BuiltTestImage:
 
 
 def _build_mysql(
-    programs: list[Path], data: Iterable[Path], variables: dict[str, str]
+    programs: list[Path],
+    data: Iterable[Path],
+    variables: dict[str, str],
+    entrypoint: str = MYSQL,
+    extra_files: Iterable[LayerFile] = (),
 ) -> BuiltTestImage:
     variables |= {"DATA": "/var/lib/mysql", "MYSQL_UNIX_PORT": "/run/mysqld/mysqld.sock"}
-    return build_server_image(MYSQL, programs, data, variables)
+    return build_server_image(entrypoint, programs, data, variables, extra_files)
 
 
 def build_server_image(

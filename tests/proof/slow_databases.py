@@ -12,7 +12,7 @@ import socket
 import subprocess
 import time
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import pytest
@@ -58,9 +58,22 @@ CLIENT = """
 service "%(kind)s-client" {
   image      = "%(image)s"
   entrypoint = ["sh", "-c", "trap exit TERM; sleep 9999 & wait"]
-  env { PGPASSWORD = "${secret(password)}"; MYSQL_PWD = "${secret(password)}" }
+  env {
+    PGPASSWORD    = "${secret(password)}"
+    MYSQL_PWD     = "${secret(password)}"
+    REDISCLI_AUTH = "${secret(password)}"
+  }
 }
 """
+REDIS = """
+delay_us=0
+[ ! -e "$DATA/stalled" ] || delay_us=1000
+exec redis-server --dir "$DATA" --appendonly yes --requirepass "$REDIS_PASSWORD" --save '' \\
+  --key-load-delay $delay_us --enable-debug-command local --crash-log-enabled no
+"""
+STRICT_LIMITS = "--max-connections=10 --max-connect-errors=3"
+"""With name resolution, a server then blocks an address after three empty connections."""
+POOL_SIZE = 3
 
 
 @dataclass(frozen=True)
@@ -73,11 +86,12 @@ class Dialect:
 
     driver: str
     client: str
-    volatile_rows: str
     crash: str
-    disturbance: str
-    sleep: str
-    new_password: str
+    volatile_rows: str = ""
+    disturbance: str = ""
+    sleep: str = ""
+    new_password: str = ""
+    ping: str = "select 'PONG';"
 
 
 DIALECTS = {
@@ -92,14 +106,21 @@ DIALECTS = {
     ),
     "mysql": Dialect(
         driver="pymysql",
-        client="mysql -N -uapp -Dapp -h",
+        client="mysql -nN -uapp -Dapp -h",
         volatile_rows="create table sessions (n int); insert into sessions values (7)",
         crash='kill -ABRT $(cat "$DATA"/*.pid)',
         disturbance="update orders set n = n + 10; update orders set n = n - 10",
         sleep="select sleep",
         new_password="alter user root@localhost identified by 'rotated'",
     ),
+    "redis": Dialect(
+        driver="redis",
+        client="redis-cli -h",
+        crash="redis-cli -a $REDIS_PASSWORD debug segfault",
+        ping="ping",
+    ),
 }
+DIALECTS["mariadb"] = replace(DIALECTS["mysql"], client="mariadb -nN -uapp -Dshop -h")
 
 
 @pytest.fixture
@@ -118,21 +139,30 @@ def push_images(url: str, stall_library: Path) -> None:
     server = require_conda_program("mysqld", "8.4")
     account = "MYSQL_USER=app MYSQL_PASSWORD=$MYSQL_ROOT_PASSWORD"
     image = database_images.build_server_image(
-        f"{PRELOAD}{account}{upgraded_apps.MYSQL.rstrip()} --max-connections=10",
+        f"{PRELOAD}{account}{upgraded_apps.MYSQL.rstrip()} {STRICT_LIMITS}",
         [server, server.with_name("mysql"), server.with_name("mysqladmin")],
         server.parent.parent.glob("share/**/english/errmsg.sys"),
         {"DATA": "/var/lib/mysql", "MYSQL_UNIX_PORT": "/run/mysqld/mysqld.sock"},
         files,
     )
     push_image(url, "mysql", "v1", image)
+    script = database_images.MYSQL.replace("shop.orders", "shop.seeds").rstrip()
+    entrypoint = f"{PRELOAD}{account}{script} --skip-name-resolve=0 {STRICT_LIMITS}"
+    push_image(url, "mariadb", "v1", database_images.build_mariadb_image(entrypoint, files))
+    programs = [Path("/usr/bin/redis-server"), Path("/usr/bin/redis-cli")]
+    image = database_images.build_server_image(
+        PRELOAD + REDIS, programs, [], {"DATA": "/data"}, files
+    )
+    push_image(url, "redis", "v1", image)
 
 
 def generate_service(directory: Path, kind: str, image: str) -> str:
     """Return the database that `mill new` writes, with another image, secret and volume size."""
-    code = "import os\nos.environ['DATABASE_URL']"
+    code = "import os\nos.environ['DATABASE_URL'], os.environ['REDIS_URL']"
     generate(directory, {"requirements.txt": DIALECTS[kind].driver, "app.py": code}, "--databases")
     name = f"{directory.name}-{kind}"
-    (text,) = re.findall(rf'(?ms)^service "{name}".*?^}}\n', (directory / "app.mill").read_text())
+    manifest = (directory / "app.mill").read_text().replace(f"{directory.name}-mysql", name)
+    (text,) = re.findall(rf'(?ms)^service "{name}".*?^}}\n', manifest)
     text = re.sub(r"image += .*", f'image = "{image}"', text)
     return text.replace(f"{name}.password", "password").replace("10Gi", "1Gi")
 
@@ -181,6 +211,21 @@ class Database:
         rows = "create table orders (n int); insert into orders values (1000), (234)"
         assert await self.query(f"{rows}; {self.dialect.volatile_rows}") == ""
 
+    async def has_all_rows(self) -> bool:
+        return await self.query("select sum(n) from orders; select n from sessions") == "1234 7"
+
+    async def open_pool(self) -> None:
+        """Leave idle sessions open, which a server must not wait for when it stops."""
+        session = f'(echo "{self.dialect.ping}"; sleep 9999) | {self.client}'
+        script = f"for _ in {'x ' * POOL_SIZE}; do ({session}) >>/tmp/pool 2>&1 & done"
+        await self.site.shell(f"{self.kind}-client", f": >/tmp/pool; {script}")
+
+        async def is_open() -> bool:
+            output = await self.site.shell(f"{self.kind}-client", "cat /tmp/pool")
+            return output.count("PONG") == POOL_SIZE
+
+        await wait_for(is_open)
+
     async def stop_slowly(self) -> None:
         self.stall_file.touch()
         restart = asyncio.create_task(self.site.mill("restart", self.name))
@@ -188,10 +233,9 @@ class Database:
         await assert_throughout(SLOW_STOP_S, lambda: self.has_status("stopping"))
         self.stall_file.unlink()
         assert "killed" not in await restart
-        assert await self.query("select sum(n) from orders; select n from sessions") == "1234 7"
+        assert await self.has_all_rows()
 
-    async def recover_after_restart(self) -> None:
-        assert await self.query("insert into orders values (50000)") == ""
+    async def crash_and_stay_unhealthy(self) -> None:
         self.stall_file.touch()
         crash = f"(sleep 2; {self.dialect.crash}) >/dev/null 2>&1 &"
         await self.site.shell(self.name, crash)
@@ -200,8 +244,17 @@ class Database:
             SLOW_RECOVERY_S, lambda: self.has_status("starting", "running", restarts=1)
         )
         self.stall_file.unlink()
+
+    async def recover_after_restart(self) -> None:
+        assert await self.query("insert into orders values (50000)") == ""
+        await self.crash_and_stay_unhealthy()
         await wait_for(lambda: self.has_status("healthy", restarts=1))
         assert await self.responds("51234")
+
+    async def serve_after_many_probes(self) -> None:
+        """Stay idle meanwhile, because a login resets its address's count of errors."""
+        await assert_throughout(UNROUTE_S, lambda: self.has_status("healthy"))
+        assert await self.has_all_rows()
 
     async def run_out_of_connections(self) -> None:
         session = f"echo '{self.dialect.sleep}({UNROUTE_S + 15})' | {self.client}"
@@ -234,26 +287,41 @@ class Database:
         assert await self.responds("1234")
 
 
+class Redis(Database):
+    """Loads a command each millisecond after a start on a stalled disk."""
+
+    async def fill(self) -> None:
+        script = "for _ = 1, 600000 do redis.call('incr', 'n') end"
+        assert await self.query(f'eval "{script}" 0\n') == ""
+
+    async def has_all_rows(self) -> bool:
+        return await self.query("get n\n") == "600000"
+
+    async def recover_after_restart(self) -> None:
+        await self.crash_and_stay_unhealthy()
+        client = "redis-cli -a $REDIS_PASSWORD"
+        assert "LOADING" in await self.site.shell(self.name, f"{client} get n")
+        await self.site.shell(self.name, f"{client} config set key-load-delay 0")
+        await wait_for(lambda: self.has_status("healthy", restarts=1))
+        assert await self.has_all_rows()
+
+
 STEPS_BY_PROJECT = {
-    "restarted": (Database.fill, Database.stop_slowly, Database.recover_after_restart),
-    "running": (
-        Database.fill,
-        Database.run_out_of_connections,
-        Database.recover_while_running,
-        Database.restart_with_new_password,
-    ),
+    "restarted": "fill serve_after_many_probes open_pool stop_slowly recover_after_restart",
+    "running": "fill run_out_of_connections recover_while_running restart_with_new_password",
 }
+CASES = (*(("restarted", kind) for kind in DIALECTS), ("running", "postgres"), ("running", "mysql"))
 
 
-async def test_postgres_and_mysql_keep_their_rows_through_slow_stops_and_recoveries(
+async def test_databases_keep_their_rows_through_slow_stops_and_recoveries(
     tmp_path: Path, stall_library: Path
 ) -> None:
     async def run_steps(site: Site, project: str, kind: str) -> None:
-        database = Database(site, project, kind)
+        database = (Redis if kind == "redis" else Database)(site, project, kind)
         try:
-            for step in STEPS_BY_PROJECT[project]:
-                await step(database)
-                print(f"{database.name}: {step.__name__} passed", flush=True)
+            for step in STEPS_BY_PROJECT[project].split():
+                await getattr(database, step)()
+                print(f"{database.name}: {step} passed", flush=True)
         except Exception as error:
             print(f"{database.name}: {error!r}, {await database.list_allocs()}", flush=True)
             raise
@@ -265,10 +333,9 @@ async def test_postgres_and_mysql_keep_their_rows_through_slow_stops_and_recover
         registry = url.removeprefix("http://")
         manifest = 'secret "password" { generate = 32 }\n'
         for kind in DIALECTS:
-            image = f"{registry}/{kind}:v1"
-            manifest += CLIENT % {"kind": kind, "image": image}
-            for project in STEPS_BY_PROJECT:
-                manifest += generate_service(tmp_path / kind / project, kind, image)
+            manifest += CLIENT % {"kind": kind, "image": f"{registry}/{kind}:v1"}
+        for project, kind in CASES:
+            manifest += generate_service(tmp_path / kind / project, kind, f"{registry}/{kind}:v1")
         (tmp_path / "shop").mkdir()
         (tmp_path / "shop/app.mill").write_text(manifest)
         (tmp_path / "store").mkdir()
@@ -276,7 +343,7 @@ async def test_postgres_and_mysql_keep_their_rows_through_slow_stops_and_recover
             site = Site(cluster, tmp_path / "shop", next(iter(ENGINES.values())))
             await site.mill("volume", "store", str(tmp_path / "store"))
             print(await site.mill("deploy"), flush=True)
-            runs = [run_steps(site, name, kind) for name in STEPS_BY_PROJECT for kind in DIALECTS]
+            runs = [run_steps(site, project, kind) for project, kind in CASES]
             results = await asyncio.gather(*runs, return_exceptions=True)
     if errors := [error for error in results if error]:
         raise BaseExceptionGroup("some databases failed", errors)
