@@ -154,7 +154,8 @@ def evaluate_service_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
                 or available + _count_planned_gaps(state, spec, allocs, now_ms) >= desired
             ):
                 continue
-            leftovers = list_leftover_replicas(state, name)
+            # A failed deploy's replicas hold the room of those that will replace them.
+            placed = len(live) + sum(a.is_routed_early and not a.live for a in allocs)
             if lost_node := _find_lost_node(state, allocs, live):
                 cause = f"node:{lost_node}"
             reason, hint = start_blocked_reason(state, spec) if not live else ("", "")
@@ -167,11 +168,7 @@ def evaluate_service_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
                     if restoring[name]
                     else "it then starts automatically"
                 )
-            if (
-                not reason
-                and len(live) + len(leftovers) < desired
-                and placement_checks < MAX_PLACEMENT_CHECKS
-            ):
+            if not reason and placed < desired and placement_checks < MAX_PLACEMENT_CHECKS:
                 placement_checks += 1
                 shortage = _find_capacity_shortage(state, service, spec)
                 if shortage is not None:
@@ -197,7 +194,7 @@ def evaluate_service_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
                 name,
                 spec,
                 state,
-                min(healthy + len(leftovers), desired - 1),
+                min(healthy + len(list_leftover_replicas(state, name)), desired - 1),
                 desired,
                 cause=cause,
                 reason=reason,

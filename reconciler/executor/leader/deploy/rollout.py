@@ -881,11 +881,13 @@ async def roll_out_stopping_first(rollout: ServiceRollout) -> None:
     """Stop and replace one replica at a time. `leftover_replicas.py` undoes that likewise."""
     replaced: set[int] = set()
     while remaining := set(rollout.slots) - replaced:
+        # A slot that a previous leader has vacated is filled at once.
+        if not any(rollout.is_old_allocs_stop_requested([slot]) for slot in remaining):
+            await rollout.replicas.wait_until_healthy(replaced)
         slot = await rollout.vacate_next_slot(remaining)
         rollout.start_slots([slot])
         await rollout.route_once_stable(slot)
         replaced.add(slot)
-        await rollout.replicas.wait_until_healthy(replaced)
 
 
 # Recreate: after the images are pulled, the old replicas stop, then the new ones start. Two
