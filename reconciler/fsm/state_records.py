@@ -1212,6 +1212,8 @@ class GateVerdict(ImmutableRecord, frozen=True, kw_only=True, since=7):
     states: tuple[GateState, ...] = ()
     valid_until_ms: int = 0
     forge_error_since_ms: int = 0
+    later_commits: tuple[tuple[str, str], ...] = ignorable_by_older_nodes(())
+    """If `commit` is approved and waits, the id and subject of the newest commits after it."""
 
     @property
     def is_open(self) -> bool:
@@ -1250,6 +1252,8 @@ class Obstacle(ImmutableRecord, frozen=True):
     workloads: tuple[str, ...] = ()
     deploy: str = ""
     is_undecided: bool = False
+    is_branch_missing: bool = ignorable_by_older_nodes(False)
+    """The source's last commit is then not at fault."""
 
 
 class StageTraffic(ImmutableRecord, frozen=True, kw_only=True, since=8):

@@ -143,6 +143,44 @@ def test_revert_ends_the_approval_of_a_waiting_commit(stack: Stack) -> None:
     assert not stack.is_serving("blog", "bug")
 
 
+@pytest.mark.parametrize("has_revert_passed", [False, True])
+def test_revert_at_a_forge_stops_an_approved_commit_until_it_is_approved_again(
+    stack: Stack, has_revert_passed: bool
+) -> None:
+    stack.user.read(CLOSE_WINDOW)
+    bug = stage(stack, "bug", "app")
+    stack.user.read(f"mill git approve prod --commit {bug}")
+    (stack.checkout / "app" / "bug").unlink()
+    if not has_revert_passed:
+        stack.faults["migrate", "other"] = Fault("crash")
+        stack.edit("other", "app")
+    revert = stage(stack, f"revert {bug}")
+    stack.user.read("mill git gate prod --no-window")
+    stack.settle()
+    assert not stack.is_serving("web", "bug")
+    assert f"reverted by {revert}" in stack.user.read(f"mill git approve prod --commit {bug}")
+    stack.settle()
+    assert stack.is_serving("web", "bug")
+
+
+def test_second_approval_names_later_commits_and_the_command_for_the_newest(stack: Stack) -> None:
+    stack.user.read(CLOSE_WINDOW)
+    bug = stage(stack, "bug", "blog")
+    assert "already" not in stack.user.read("mill git approve prod")
+    assert "newest" not in stack.user.read("mill git approve prod")
+    later = [stack.push("docs")[:7], stage(stack, "fix", "blog")]
+    for text in (stack.user.read("mill git show prod"), stack.user.open_page("/sources/prod").text):
+        assert f"{later[0]} docs" in text
+        assert f"{later[1]} fix" in text
+    for options in ("", f"--commit {bug}"):
+        result = stack.run(f"mill git approve prod {options}", lambda: "n\n")
+        assert (result.code, f"{bug} is already approved" in result.text) == (0, True)
+    stack.user.read(result.text.rpartition("run: ")[2])
+    stack.user.read("mill git gate prod --no-window")
+    stack.settle()
+    assert stack.show()["applied"].startswith(later[1])
+
+
 def test_only_a_commit_without_the_rolled_back_version_ends_the_hold(stack: Stack) -> None:
     good = stage(stack, "good", "blog")
     bad = stage(stack, "bug", "blog")

@@ -9,7 +9,7 @@ from reconciler.api.server.endpoint_definitions import RequestContext
 from reconciler.errors import Conflict
 from reconciler.fsm.apply_sources import SHORT_COMMIT_CHARS
 from reconciler.fsm.state_records import GateVerdict, Source
-from reconciler.git.reader.reader_messages import CommitHistory, CommitManifests
+from reconciler.git.reader.reader_messages import CommitHistory, CommitManifests, CommitSummary
 from reconciler.plan.releases.history import find_release_history
 from reconciler.plan.releases.next_step import find_branch_head
 from reconciler.plan.releases.tested_commits import list_tested_commits
@@ -88,27 +88,36 @@ async def _read_chosen_commit(ctx: RequestContext, source: Source, commit: str) 
     return ReleasedCommit(fetched, verdict, is_chosen=True)
 
 
-async def list_left_out_commits(ctx: RequestContext, source: Source, commit: str) -> dict[str, str]:
-    """Return the subjects of the commits that follow a tested one, by id and newest first."""
+async def list_left_out_commits(
+    ctx: RequestContext, source: Source, commit: str
+) -> list[CommitSummary]:
+    """Return the commits that follow a tested one, newest first."""
     now_ms = ctx.server_dependencies.clock.wall_ms()
     tested = list_tested_commits(ctx.local_cluster_state, source, now_ms)
     if commit not in tested:
-        return {}
-    passed = dict.fromkeys(tested[: tested.index(commit)], "")
+        return []
+    passed = [CommitSummary(sha, "", "") for sha in tested[: tested.index(commit)]]
     if not passed and find_branch_head(source) == commit:
-        return {}
+        return []
     sources = ctx.server_dependencies.sources
     if head := await sources.find_head(source.name):
         history = await sources.list_commits_since_applied(source.name, head, since=commit)
         if isinstance(history, CommitHistory) and not history.is_diverged:
-            return {item.sha: item.subject for item in history.summaries}
+            return list(history.summaries)
     return passed
 
 
-def describe_left_out_commits(subjects: dict[str, str]) -> str:
-    names = [f'{sha[:7]} "{text}"' if text else sha[:7] for sha, text in subjects.items()]
-    if len(names) == 1:
-        return f"this leaves out {names[0]}, which needs its own approval"
+def describe_left_out_commits(commits: list[CommitSummary]) -> str:
+    """Name the commits that a release leaves out, and the reverts among them."""
+    names = [f'{c.sha[:7]} "{c.subject}"' if c.subject else c.sha[:7] for c in commits]
     more = len(names) - MAX_NAMED_COMMITS
     listed = ", ".join(names[:MAX_NAMED_COMMITS]) + (f" and {more} more" if more > 0 else "")
-    return f"this leaves out {len(names)} later commits, which need their own approval: {listed}"
+    if len(names) == 1:
+        text = f"this leaves out {listed}, which needs its own approval"
+    else:
+        text = (
+            f"this leaves out {len(names)} later commits, which need their own approval: {listed}"
+        )
+    if reverts := [commit.sha[:7] for commit in commits if commit.is_revert]:
+        text += f"; it may release a change that was reverted by {', '.join(reverts)}"
+    return text

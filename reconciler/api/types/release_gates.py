@@ -73,6 +73,13 @@ class StageTrafficRow(msgspec.Struct, frozen=True, kw_only=True):
     failed: int
 
 
+class LaterCommitRow(msgspec.Struct, frozen=True):
+    """A commit that follows an approved one on its branch."""
+
+    commit: str
+    subject: str
+
+
 class GatedCommitRow(msgspec.Struct, frozen=True, kw_only=True):
     """The commit that waits at a source's gates, and the state of each gate.
 
@@ -87,3 +94,5 @@ class GatedCommitRow(msgspec.Struct, frozen=True, kw_only=True):
     approved_by: str
     forge_unreachable_since: str | None
     traffic: StageTrafficRow | UnsetType = UNSET
+    later: tuple[LaterCommitRow, ...] | UnsetType = UNSET
+    """If the commit is approved, up to 20 commits that its release leaves out, newest first."""

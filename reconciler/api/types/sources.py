@@ -274,6 +274,7 @@ class GitSourceResponse(SourceRow, frozen=True, kw_only=True):
     """
 
     outcome: str | UnsetType = UNSET
+    already_approved: bool | UnsetType = UNSET
     webhook_secret: str | UnsetType = UNSET
     deploy_key: str | UnsetType = UNSET
     warnings: tuple[str, ...] | UnsetType = UNSET

@@ -15,7 +15,7 @@ from reconciler.api.calls.sources import (
     ShowSource,
     WithdrawApproval,
 )
-from reconciler.api.types.release_gates import SetReleaseGatesRequest
+from reconciler.api.types.release_gates import GatedCommitRow, SetReleaseGatesRequest
 from reconciler.cli.api_requests import send_call, send_call_and_print_result
 from reconciler.cli.confirmation import can_ask, confirm_plan, confirmation_options
 from reconciler.cli.options import MillCommand, pass_settings
@@ -229,6 +229,10 @@ def format_gates(source: SourceRow) -> list[str]:
             + sanitize_line(state.detail)
             for state in waiting.gates
         ]
+        output += [
+            f"  later      {row.commit[:7]} {sanitize_line(row.subject)}".rstrip()
+            for row in waiting.later or ()
+        ]
     return output
 
 
@@ -275,8 +279,13 @@ def approve_commit(
         )
         return
     release = ""
-    if dry_run or (commit is None and can_ask(settings) and not yes):
-        commit = _find_commit_to_review(settings, name, (commit or "").lower())
+    needs_review = dry_run or (commit is None and can_ask(settings) and not yes)
+    commit = commit or ""
+    if needs_review:
+        waiting = send_call(settings, ShowSource(name)).value.gated or None
+        commit = _find_commit_to_review(waiting, name, commit.lower())
+        needs_review = dry_run or not (waiting and waiting.approved_by)
+    if needs_review:
         plan, raw = send_call(settings, PlanSourceCommit(name, commit=commit))
         lines = [*(format_release_review(plan.review) if plan.review else ()), *format_plan(plan)]
         if dry_run:
@@ -286,14 +295,13 @@ def approve_commit(
         release = plan.release or ""
     send_call_and_print_result(
         settings,
-        ApproveCommit(name, commit=commit or "", release=release),
+        ApproveCommit(name, commit=commit, release=release),
         lambda source: _describe_approval(source, (commit or source.head).lower()),
     )
 
 
-def _find_commit_to_review(settings: CliSettings, name: str, prefix: str) -> str:
+def _find_commit_to_review(waiting: GatedCommitRow | None, name: str, prefix: str) -> str:
     """Return the commit that waits at a source's gates, or `prefix` if that names another."""
-    waiting = send_call(settings, ShowSource(name)).value.gated
     if waiting and waiting.commit.startswith(prefix):
         return waiting.commit
     if prefix:
@@ -309,6 +317,10 @@ def _describe_approval(source: GitSourceResponse, commit: str) -> str:
     waiting = source.gated
     states = waiting.gates if waiting and waiting.commit.startswith(commit) else ()
     closed = "; ".join(state.detail for state in states if not state.open)
+    if source.already_approved:
+        outcome = source.outcome or (describe_next_step(source) if source.hold else "")
+        clauses = (f"{name}: {commit[:7]} is already approved, and is next", closed, outcome)
+        return sanitize_line("; ".join(filter(None, clauses)))
     if source.outcome:
         gated = f"; it is still gated: {closed}" if closed else ""
         return f"{name}: approved {commit[:7]}; {sanitize_line(source.outcome + gated)}"

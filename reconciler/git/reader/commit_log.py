@@ -20,6 +20,7 @@ from reconciler.git.reader.reader_messages import (
 )
 from reconciler.git.reader.remote_fetch import sanitize_first_line
 from reconciler.git.reader.repositories import GitRepository
+from reconciler.git.revert_messages import is_revert_message
 
 HISTORY_FETCH_DEPTHS = (100, 10_000)
 """Most pushes add few commits. The second, deeper fetch is for a source that was not polled for a
@@ -99,7 +100,7 @@ def read_commit_log(repository: GitRepository, target: ReadLog) -> CommitHistory
             sha.decode(),
             sanitize_first_line(commit.message.strip()),
             sanitize_first_line(commit.author),
-            is_revert=commit.message.startswith(b"Revert") or b"\nThis reverts " in commit.message,
+            is_revert=is_revert_message(commit.message.decode(errors="replace")),
         )
         for sha, commit in commits
     )

@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple, Protocol
 
+from msgspec.structs import replace
+
 from reconciler.errors import Conflict, MillError
 from reconciler.fsm.apply_release_gates import (
     find_approval,
@@ -18,12 +20,13 @@ from reconciler.fsm.apply_release_gates import (
 from reconciler.fsm.apply_sources import SHORT_COMMIT_CHARS
 from reconciler.fsm.commands import RecordGateVerdict
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import GateVerdict, Source
+from reconciler.fsm.state_records import CommitApproval, GateVerdict, Source
 from reconciler.git.forges.check_poller import CheckPoller, ReadChecks
 from reconciler.git.forges.forge_checks import CheckResults, ChecksUnavailable
 from reconciler.git.reader.reader_messages import (
     BranchOrPathMissing,
     BranchUnchanged,
+    CommitHistory,
     CommitManifests,
     CommitRejected,
     PollResult,
@@ -49,11 +52,14 @@ from reconciler.plan.releases.obstacle_effects import format_error_with_hint
 from reconciler.plan.releases.promotion import find_promotable_commits
 from reconciler.plan.releases.tested_commits import (
     find_newest_commit_at_approval,
+    find_newest_staged_commit,
     has_lost_precedence,
     list_tested_commits,
 )
 
 MAX_CACHED_ANCESTRIES = 64
+MAX_CACHED_LOGS = 16
+MAX_NAMED_LATER_COMMITS = 20
 
 LocateRepository = Callable[[Source], tuple[GitLocation, GitCredentials | None]]
 """A callback that returns a source's repository and its credentials, or raises MillError."""
@@ -127,7 +133,7 @@ class ReleaseGateEvaluator:
         self._unreadable: set[str] = set()  # earlier commits that were rejected, as if unsigned
         self._checks = CheckPoller(read_secret, readers.read_checks if readers else None)
         self._inputs: object = None
-        self._range_without_revert = ("", "")
+        self._logs: dict[tuple[str, str], CommitHistory] = {}
 
     async def select_commit(
         self,
@@ -194,7 +200,7 @@ class ReleaseGateEvaluator:
         for commit in tested:
             approval = find_approval(source, commit)
             if approval and commit == newest.commit:
-                break
+                return await self._withhold_if_reverted(source, approval, newest.branch_head)
             if approval is None or commit == tested[0]:
                 continue
             problem = await self._find_release_problem(source, commit, newest.branch_head)
@@ -210,6 +216,24 @@ class ReleaseGateEvaluator:
             if not (has_revert or has_lost_precedence(state, source, stage, approval, tested[0])):
                 return CommitPromotionCandidate(newest.branch_head, commit)
         return None
+
+    async def _withhold_if_reverted(
+        self, source: Source, approval: CommitApproval, head: str
+    ) -> CommitPromotionCandidate | RepositoryUnreachable | None:
+        """Select no commit if a revert has reached the stage since an approval, even if that revert
+        has yet to pass there.
+        """
+        assert source.gates is not None
+        state = self._ledger.state
+        staged = find_newest_staged_commit(state, source.gates.after)
+        if not staged or approval.commit in (head, staged):
+            return None
+        seen = find_newest_commit_at_approval(state, source.gates.after, approval)
+        has_revert = await self._has_revert(source, seen, staged)
+        if isinstance(has_revert, RepositoryUnreachable):
+            return has_revert
+        obstacle = f"a revert follows the approved commit {approval.commit[:SHORT_COMMIT_CHARS]}"
+        return CommitPromotionCandidate(head, obstacle=obstacle) if has_revert else None
 
     async def select_tested_commit(self, source: Source, commit: str, head: str) -> PollResult:
         """Read a commit that a user has named. Raises Conflict unless an approval selects it."""
@@ -249,18 +273,37 @@ class ReleaseGateEvaluator:
     async def _has_revert(
         self, source: Source, since: str, commit: str
     ) -> bool | RepositoryUnreachable:
-        """Return whether a `git revert` or a force push lies between two commits."""
-        list_commits = self._readers.list_commits if self._readers else None
-        if list_commits is None or since == commit or self._range_without_revert == (since, commit):
-            return False
-        location, credentials = self._locate(source)
-        history = await list_commits(location, source.branch, since, commit, credentials)
+        """Return whether a revert or a force push lies between two commits."""
+        history = await self._read_log(source, since, commit)
         if isinstance(history, RepositoryUnreachable):
             return history
-        if history.is_diverged or any(summary.is_revert for summary in history.summaries):
-            return True
-        self._range_without_revert = (since, commit)
-        return False
+        return history.is_diverged or any(summary.is_revert for summary in history.summaries)
+
+    async def _read_log(
+        self, source: Source, since: str, commit: str
+    ) -> CommitHistory | RepositoryUnreachable:
+        list_commits = self._readers.list_commits if self._readers else None
+        if list_commits is None or since == commit:
+            return CommitHistory(())
+        if (since, commit) not in self._logs:
+            location, credentials = self._locate(source)
+            history = await list_commits(location, source.branch, since, commit, credentials)
+            if isinstance(history, RepositoryUnreachable):
+                return history
+            if len(self._logs) >= MAX_CACHED_LOGS:
+                self._logs.clear()
+            self._logs[since, commit] = history
+        return self._logs[since, commit]
+
+    async def _add_later_commits(self, source: Source, verdict: GateVerdict) -> GateVerdict:
+        """Name the commits behind an approved one that waits, because one of them may fix it."""
+        if verdict.is_open or not find_approval(source, verdict.commit):
+            return verdict
+        history = await self._read_log(source, verdict.commit, verdict.branch_head)
+        if isinstance(history, RepositoryUnreachable):
+            return replace(verdict, later_commits=((verdict.branch_head, ""),))
+        newest = history.summaries[:MAX_NAMED_LATER_COMMITS]
+        return replace(verdict, later_commits=tuple((item.sha, item.subject) for item in newest))
 
     async def _find_newest_promotion(
         self, source: Source, head: str, retry: bool
@@ -405,7 +448,10 @@ class ReleaseGateEvaluator:
         if current is not None and current.gates == gates:
             source = current
         verdict = evaluate_gates(state, source, commit, clock.wall_ms(), promotion, checks)
-        if not is_dry_run and not is_verdict_recorded(source, verdict):
+        if is_dry_run:
+            return verdict
+        verdict = await self._add_later_commits(source, verdict)
+        if not is_verdict_recorded(source, verdict):
             await self._ledger.propose_command(RecordGateVerdict(source.name, gates, verdict))
         return verdict
 

@@ -143,6 +143,12 @@ def find_newest_commit_at_approval(state: State, stage: str, approval: CommitApp
     return approval.commit
 
 
+def find_newest_staged_commit(state: State, stage: str) -> str:
+    """Return the last commit that a stage has begun to deploy, or ""."""
+    deploys = reversed(list_deploys_of_source(state, stage))
+    return next((deploy.origin.commit for deploy in deploys if is_commit_deploy(deploy, stage)), "")
+
+
 def _find_release(state: State, stage: str, commit: str) -> Release | None:
     releases = reversed(find_release_history(state, stage).commit_releases)
     return next((r for r in releases if r.commit == commit and r.state != "rolled_back"), None)

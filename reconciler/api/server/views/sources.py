@@ -16,6 +16,7 @@ from reconciler.api.server.views.routes import live_route_rows
 from reconciler.api.types.release_gates import (
     GatedCommitRow,
     GateStateRow,
+    LaterCommitRow,
     ReleaseGatesRow,
     StageTrafficRow,
 )
@@ -287,6 +288,7 @@ def build_waiting_commit_row(source: Source) -> GatedCommitRow | UnsetType:
         approved_by=approval.by if approval else "",
         forge_unreachable_since=responses.format_optional_timestamp(verdict.forge_error_since_ms),
         traffic=build_stage_traffic_row(source, verdict.commit),
+        later=tuple(LaterCommitRow(*item) for item in verdict.later_commits) or UNSET,
     )
 
 

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import re
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from reconciler.api.calls import sources as calls
@@ -44,10 +45,11 @@ from reconciler.fsm.state_records import ReleaseGates, Source
 from reconciler.git.forges.forge_checks import ChecksUnavailable, read_checks
 from reconciler.plan.plan_json import PlanView
 from reconciler.plan.releases.hotfixes import list_hotfixed_workloads
-from reconciler.plan.releases.next_step import describe_hold, hint_for_held_source
+from reconciler.plan.releases.next_step import describe_hold, find_branch_head, hint_for_held_source
 from reconciler.plan.releases.promotion import find_promotable_commits
 from reconciler.plan.releases.rollback_targets import check_live_release
 from reconciler.plan.releases.status import find_live_commit
+from reconciler.plan.releases.tested_commits import list_tested_commits
 
 _COMMIT_PREFIX_RE = re.compile(r"[0-9a-f]{7,64}")
 PLAN_TIMEOUT_S = 5.0
@@ -149,7 +151,24 @@ async def approve_commit(ctx: RequestContext, call: calls.ApproveCommit) -> GitS
             command = f"mill git release {source.name} --commit {commit[:7]}"
             outcomes.append(f"the source is {describe_hold(source)}; to end that, run: {command}")
         outcomes.append(describe_left_out_commits(left_out))
-    return replace(response, outcome="; ".join(outcomes)) if outcomes else response
+    if commit == source.head and find_approval(source, commit):
+        response = replace(response, already_approved=True)
+        if newest := _find_newer_commit_to_approve(ctx, source):
+            command = f"mill git approve {source.name} --commit {newest[:7]}"
+            outcomes.append(f"to approve the newest commit, run: {command}")
+    return replace(response, outcome="; ".join(outcomes) or UNSET)
+
+
+def _find_newer_commit_to_approve(ctx: RequestContext, source: Source) -> str:
+    """Return the newest commit after a source's next one, or "". Prefer one that has passed the
+    earlier stage, because its approval takes effect at once.
+    """
+    state = ctx.local_cluster_state
+    tested = list_tested_commits(state, source, ctx.server_dependencies.clock.wall_ms())
+    stage = state.sources.get(source.gates.after) if source.gates else None
+    excluded = {source.head, *(stage.quarantined if stage else ())}
+    commits = (*tested[:1], find_branch_head(source))
+    return next((commit for commit in commits if commit not in excluded), "")
 
 
 async def record_approval(ctx: RequestContext, source: str, commit: str, *, renews: bool) -> None:
