@@ -44,6 +44,7 @@ class FakeForge(ThreadingHTTPServer):
         self.checks: list[tuple[str, str, str]] = []
         self.workflow_runs: dict[str, list[dict[str, object]]] = {}
         self.jobs: dict[int, list[dict[str, object]]] = {}
+        self.job_statuses: dict[str, list[dict[str, object]]] = {}
         self.read_error: tuple[int, dict[str, str]] | None = None
         self.read_error_path = ""
         self.read_error_message = "denied"
@@ -61,6 +62,31 @@ class FakeForge(ThreadingHTTPServer):
         """Add a status, as a CI system does. Earlier ones of the same name stay in the list."""
         self.checks.append((commit, state, name))
 
+    def report_workflow(self, commit: str, name: str, job: str, state: str) -> None:
+        """Add the run of a workflow with one job, for a push to main."""
+        number = len(self.jobs) + 1
+        link = f"/actions/runs/{number}"
+        result: dict[str, object] = {"id": number, "status": "in_progress"}
+        if state != "pending":
+            result |= {"status": "completed", "conclusion": state}
+        self.jobs[number] = [result | {"name": job}]
+        path = (
+            f"{name}.yml@refs/heads/main"
+            if self.kind == "gitea"
+            else f".github/workflows/{name}.yml"
+        )
+        run = {"name": name, "path": path, "event": "push", "head_branch": "main", "html_url": link}
+        self.workflow_runs.setdefault(commit, []).append(result | run)
+        if self.kind == "gitea":
+            self.job_statuses.setdefault(commit, []).append(
+                {
+                    "id": number,
+                    "context": f"{name} / {job} (push)",
+                    "status": state,
+                    "target_url": link,
+                }
+            )
+
     def list_statuses(self, commit: str) -> list[dict[str, object]]:
         """Return a commit's statuses. GitLab lists the oldest first, and the others the newest."""
         name_key = "name" if self.kind == "gitlab" else "context"
@@ -70,6 +96,7 @@ class FakeForge(ThreadingHTTPServer):
             for number, (sha, state, name) in enumerate((*self.checks, *self.statuses), 1)
             if sha == commit
         ]
+        rows += self.job_statuses.get(commit, [])
         return rows if self.kind == "gitlab" else rows[::-1]
 
 

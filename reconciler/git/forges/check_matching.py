@@ -60,6 +60,7 @@ class ReportedCheck(msgspec.Struct, frozen=True):
     - `rank`: None if it ran for another ref or event.
     - `groups`: names that mean several jobs, of which some may be skipped by a condition.
     - `scopes`: for a job, the names of its workflow or trigger job, as in `ci.yml/test`.
+    - `workflow`: at GitHub and Gitea, its workflow's file name or, if that is unknown, its name.
     """
 
     names: tuple[str, ...]
@@ -68,6 +69,7 @@ class ReportedCheck(msgspec.Struct, frozen=True):
     is_job: bool = False
     groups: tuple[str, ...] = ()
     scopes: tuple[str, ...] = ()
+    workflow: str = ""
 
     def matches(self, name: str) -> bool:
         """Return True if a required name refers to this check, with or without a scope."""
@@ -91,13 +93,15 @@ class UnlistedJobs(NamedTuple):
     reason: str
     only_scoped: bool = False
     may_match: Callable[[str], bool] = lambda _: True
+    workflow: str = ""
 
 
 class CheckReport(NamedTuple):
-    """Everything that a forge says about a commit."""
+    """Everything that a forge says about a commit. With `lists_workflows`, none is omitted."""
 
     checks: list[ReportedCheck]
     unlisted: list[UnlistedJobs]
+    lists_workflows: bool = False
 
 
 def parse_outcome(state: str | None) -> CheckOutcome:
@@ -171,6 +175,39 @@ def _combine_outcomes(name: str, matches: Sequence[ReportedCheck]) -> CheckOutco
         or (not (has_workflow and check.is_job) and check.matches_in(name, check.names))
     }
     return next((outcome for outcome in _WORST_FIRST if outcome in outcomes), "skipped")
+
+
+def decide_workflow_outcomes(
+    names: Sequence[str], report: CheckReport, later: CheckReport
+) -> dict[str, CheckOutcome]:
+    """Return the workflows of a commit that have passed, or whose required checks have not.
+
+    `later` is the report of the commit to deploy, which shows whether a name means a job.
+    """
+    job_names = [
+        name
+        for name in names
+        if all(
+            check.is_job and name in check.names for check in later.checks if check.matches(name)
+        )
+    ]
+    by_workflow: dict[str, list[ReportedCheck]] = {}
+    for check in report.checks:
+        if check.workflow and check.rank is not None:
+            by_workflow.setdefault(check.workflow, []).append(check)
+    outcomes: dict[str, CheckOutcome] = {}
+    for workflow, checks in by_workflow.items():
+        unlisted = [jobs for jobs in report.unlisted if jobs.workflow == workflow]
+        required = {decide_outcome(name, CheckReport(checks, []))[0] for name in names}
+        required.update(jobs.outcome for jobs in unlisted if any(map(jobs.may_match, job_names)))
+        worst = next((outcome for outcome in _WORST_FIRST if outcome in required), None)
+        if worst is None:
+            # Its jobs were not read because it has passed, or it no longer has a required one.
+            if {check.outcome for check in checks} - {"skipped"} == {"passed"}:
+                outcomes[workflow] = "passed"
+        elif worst == "passed" or any(c.rank not in (MANUAL_RANK, SCHEDULE_RANK) for c in checks):
+            outcomes[workflow] = worst  # a manual or nightly run closes no gate
+    return outcomes
 
 
 def list_reported_names(report: CheckReport) -> tuple[str, ...]:

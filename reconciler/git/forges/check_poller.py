@@ -99,4 +99,6 @@ def _is_due(reading: _CheckReading, now: float, *, is_newest: bool) -> bool:
     age_s = max(reading.last_at - reading.first_at, 0.0)
     if is_newest or isinstance(result, ChecksUnavailable) or "pending" in result.outcomes.values():
         return now >= reading.last_at + min(age_s * INTERVAL_RATIO, MAX_INTERVAL_S)
+    if result.have_passed:  # it is read again before it opens a gate
+        return now >= reading.last_at + MAX_IDLE_INTERVAL_S
     return now >= reading.last_at + min(age_s * IDLE_INTERVAL_RATIO, MAX_IDLE_INTERVAL_S)

@@ -21,7 +21,7 @@ T = TypeVar("T")
 
 MAX_PAGES = 20
 MAX_PAGE_BYTES = 8 << 20
-MAX_CACHED_PAGES = 256
+MAX_CACHED_PAGES = 512
 """Enough for a few requests about each of the commits that a source may choose from."""
 
 

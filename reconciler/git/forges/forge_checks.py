@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import msgspec
 
@@ -28,21 +29,32 @@ READ_TIMEOUT_S = 60.0
 """The limit for all requests about one commit."""
 
 
+class WorkflowResult(NamedTuple):
+    """The outcome of a workflow's required checks on a commit."""
+
+    workflow: str
+    commit: str
+    outcome: CheckOutcome
+
+
 class CheckResults(msgspec.Struct, frozen=True):
     """The outcome of each required check, by name.
 
     `reasons` explains some of the outcomes. `reported` has the names that the forge reports; it is
-    complete if a required name is missing, or none is required.
+    complete if a required name is missing, or none is required. `report` is set if it has the
+    commit's workflows. `unpassed` are those whose newest result, on an earlier commit, is no pass.
     """
 
     outcomes: dict[str, CheckOutcome]
     reasons: dict[str, str] = {}
     reported: tuple[str, ...] = ()
+    report: CheckReport | None = None
+    unpassed: tuple[WorkflowResult, ...] = ()
 
     @property
     def have_passed(self) -> bool:
         """Whether all required checks have passed."""
-        return all(outcome == "passed" for outcome in self.outcomes.values())
+        return not self.unpassed and all(outcome == "passed" for outcome in self.outcomes.values())
 
 
 class ChecksUnavailable(msgspec.Struct, frozen=True):
@@ -77,6 +89,7 @@ async def read_checks(
         {name: outcome for name, (outcome, _) in decisions.items()},
         {name: reason for name, (_, reason) in decisions.items() if reason},
         list_reported_names(report),
+        report if names and report.lists_workflows else None,
     )
 
 
@@ -99,7 +112,7 @@ async def read_check_report(
         for check in report.checks
         if check.is_job or not check.names[0].startswith(OWN_STATUS_PREFIX)
     ]
-    return CheckReport(checks, report.unlisted)
+    return report._replace(checks=checks)
 
 
 def find_followed_ref(source: Source) -> FollowedRef:

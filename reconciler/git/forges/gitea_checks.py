@@ -165,7 +165,7 @@ async def read_gitea_checks(
                 for job, outcome in outcomes
                 if (run.file_name, job) not in replaced
             ]
-    return CheckReport(checks, [])
+    return CheckReport(checks, [], lists_workflows=True)
 
 
 def _build_job_check(
@@ -173,7 +173,8 @@ def _build_job_check(
 ) -> ReportedCheck:
     context = f"{scopes[0]} / {job} ({event})".lstrip()
     groups = (*filter(None, scopes), *list_calling_jobs(job))
-    return ReportedCheck((*list_job_names(job), context), outcome, rank, True, groups, scopes)
+    names = (*list_job_names(job), context)
+    return ReportedCheck(names, outcome, rank, True, groups, scopes, scopes[-1] or "without a name")
 
 
 async def _read_job_outcomes(

@@ -85,6 +85,10 @@ class _Run(_Result):
     def workflow(self) -> str:
         return self.path.partition("@")[0] or self.name or ""
 
+    @property
+    def label(self) -> str:
+        return self.file_name or self.name or ""
+
 
 class _Workflow(msgspec.Struct):
     id: int = 0
@@ -118,7 +122,8 @@ async def read_github_checks(
     counted = _select_runs(runs, ref)
     ranked = (*counted, *((None, run) for run in runs))
     report.checks.extend(
-        ReportedCheck((run.name or "", run.file_name), run.outcome, rank) for rank, run in ranked
+        ReportedCheck((run.name or "", run.file_name), run.outcome, rank, workflow=run.label)
+        for rank, run in ranked
     )
     titles: dict[int, str] = {}
     if is_incomplete() and any(run.workflow_id for run in runs):
@@ -126,7 +131,7 @@ async def read_github_checks(
         workflows = await api.read_optional_list("actions/workflows", _Workflow, "workflows")
         titles = {workflow.id: workflow.name for workflow in workflows or ()}
         report.checks.extend(
-            ReportedCheck((titles[run.workflow_id],), run.outcome, rank)
+            ReportedCheck((titles[run.workflow_id],), run.outcome, rank, workflow=run.label)
             for rank, run in ranked
             if run.workflow_id in titles
         )
@@ -149,14 +154,16 @@ async def read_github_checks(
             break
         jobs = await api.read_optional_list(f"actions/runs/{run.id}/jobs", _Result, "jobs")
         scopes = (run.file_name, titles.get(run.workflow_id, run.name or ""))
-        report.checks.extend(_build_job_check(job, None, scopes) for job in jobs or ())
-    return report
+        report.checks.extend(_build_job_check(job, None, scopes, run) for job in jobs or ())
+    return report._replace(lists_workflows=True)
 
 
-def _build_job_check(job: _Result, rank: int | None, scopes: tuple[str, ...]) -> ReportedCheck:
+def _build_job_check(
+    job: _Result, rank: int | None, scopes: tuple[str, ...], run: _Run
+) -> ReportedCheck:
     names = list_job_names(job.name or "")
     groups = list_calling_jobs(job.name or "")
-    return ReportedCheck(names, job.outcome, rank, True, groups, scopes)
+    return ReportedCheck(names, job.outcome, rank, True, groups, scopes, run.label)
 
 
 async def _read_external_checks(api: ForgeApi, commit: str) -> list[ReportedCheck]:
@@ -203,7 +210,7 @@ async def _read_jobs(
     jobs = await api.read_list(f"actions/runs/{run.id}/jobs", _Result, "jobs", filter="latest")
     scopes = (run.file_name, title)
     label = run.file_name or title
-    report.checks.extend(_build_job_check(job, rank, scopes) for job in jobs)
+    report.checks.extend(_build_job_check(job, rank, scopes, run) for job in jobs)
     was_restarted = any(job.run_attempt > run.run_attempt > 0 for job in jobs)
     if run.status != "completed" or was_restarted:
         reason = f"is pending until {label} ends, which may add a job of that name"
@@ -220,10 +227,19 @@ async def _read_jobs(
     if awaited is not None:
         unlisted = unlisted._replace(may_match=lambda name: any(d.may_match(name) for d in awaited))
         report.checks.extend(
-            ReportedCheck(list_job_names(job.name), "pending", rank, is_job=True, scopes=scopes)
+            ReportedCheck(
+                list_job_names(job.name),
+                "pending",
+                rank,
+                is_job=True,
+                scopes=scopes,
+                workflow=run.label,
+            )
             for job in awaited
             if job.is_literal and unlisted.outcome == "pending"
         )
+    if unlisted.rank == rank:  # an invalid workflow file blocks no later commit either
+        unlisted = unlisted._replace(workflow=run.label)
     report.unlisted.append(unlisted)
 
 

@@ -1,4 +1,4 @@
-"""Find out from a GitHub workflow file which jobs a run has yet to list. Pure."""
+"""Find a workflow's file, and the jobs in it that a run at GitHub has yet to list. Pure."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from reconciler.git.forges.check_matching import list_calling_jobs, list_job_nam
 
 MAX_WORKFLOW_BYTES = 64 * 1024
 """Parsing this much takes a fraction of a second."""
+WORKFLOW_DIRECTORIES = (".github/workflows", ".gitea/workflows", ".forgejo/workflows")
 _EXPRESSION_START = "${{"
 
 
@@ -46,6 +47,15 @@ class JobDefinition(NamedTuple):
             or self.may_create(required)
             or required in (*list_job_names(prefix), *list_calling_jobs(prefix))
         )
+
+
+def may_have_workflow(paths: Sequence[str], forge_kind: str, workflow: str) -> bool:
+    """Return False only if a workflow's file is known, and is not among a commit's `paths`."""
+    if not workflow.endswith((".yml", ".yaml")):
+        return True
+    if forge_kind == "github":
+        return f".github/workflows/{workflow}" in paths
+    return any(path.endswith(f"/{workflow}") for path in paths)  # a run names no directory
 
 
 @lru_cache(maxsize=32)

@@ -172,6 +172,12 @@ class BuildContextFiles(msgspec.Struct, frozen=True, tag="context"):
     files: list[tuple[bytes, int, str]]
 
 
+class FilePaths(msgspec.Struct, frozen=True, tag="paths"):
+    """The paths of some files in a commit."""
+
+    paths: tuple[str, ...]
+
+
 class SharedPollResults(msgspec.Struct, frozen=True, tag="shared"):
     """The results of a `SharedPoll`, in the order of its queries."""
 
@@ -192,6 +198,7 @@ GitQueryResult = (
     | CommitHistory
     | Ancestry
     | BuildContextFiles
+    | FilePaths
     | SharedPollResults
 )
 R = TypeVar("R", bound=GitQueryResult)
@@ -289,6 +296,12 @@ class ReadCommitTimes(GitQuery[CommitTimestamps], frozen=True, kw_only=True):
     commits: tuple[str, ...]
 
 
+class ListFiles(GitQuery[FilePaths], frozen=True, kw_only=True):
+    """List the commit's files below `directories`, without fetching them."""
+
+    directories: tuple[str, ...]
+
+
 class WriteCommit(GitQuery[BranchHead | CommitRejected], frozen=True, kw_only=True):
     """Commit new contents of existing files on top of the commit, and move the branch unless it
     is "".
@@ -333,6 +346,7 @@ AnyGitQuery = (
     | ListFirstParents
     | ReadLog
     | ReadCommitTimes
+    | ListFiles
     | WriteCommit
     | ListBuildContext
     | SendBuildContext

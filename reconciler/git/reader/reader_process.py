@@ -8,6 +8,7 @@ limits are the guard.
 from __future__ import annotations
 
 import os
+import stat
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set
@@ -51,10 +52,12 @@ from reconciler.git.reader.reader_messages import (
     CheckAncestry,
     CommitHistory,
     CommitRejected,
+    FilePaths,
     FindHighestTag,
     GitQueryResult,
     GitReadLimits,
     ListBuildContext,
+    ListFiles,
     ListFirstParents,
     ListRefs,
     ReadCommit,
@@ -107,6 +110,8 @@ def run_query(
                     return read_commit(query, cache)
                 case CheckAncestry() | ListFirstParents() | ReadLog() | ReadCommitTimes():
                     return _run_history_query(query, cache)
+                case ListFiles():
+                    return _list_files(query, cache)
                 case WriteCommit():
                     return _write_commit(query, cache)
                 case ListBuildContext() | SendBuildContext():
@@ -170,6 +175,33 @@ def _read_refs(
             "use a narrower pattern, such as --branches 'feature/*'"
         )
     return RefListing(commits)
+
+
+def _list_files(query: ListFiles, cache: GitObjectCache) -> FilePaths | RepositoryUnreachable:
+    prefixes = tuple(f"{directory}/" for directory in query.directories)
+    paths = []
+    with open_repository(query, cache) as repository:
+        sha = repository.open_commit()
+        commit = repository(sha) if sha else None
+        if not isinstance(commit, Commit):
+            return RepositoryUnreachable(f"the repository has no commit {query.commit}")
+        pending = [("", commit.tree)]
+        while pending:
+            directory, tree = pending.pop()
+            is_inside = directory.startswith(prefixes)
+            if not is_inside and not any(prefix.startswith(directory) for prefix in prefixes):
+                continue
+            try:
+                entries = read_tree(repository, tree).items()
+            except TreeRejectedError as error:
+                return RepositoryUnreachable(str(error))
+            for entry in entries:
+                path = directory + entry.path.decode(errors="replace")
+                if stat.S_ISDIR(entry.mode):
+                    pending.append((f"{path}/", entry.sha))
+                elif is_inside:
+                    paths.append(path)
+    return FilePaths(tuple(paths))
 
 
 def _run_history_query(

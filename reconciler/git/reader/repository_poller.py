@@ -39,6 +39,7 @@ from reconciler.git.reader.reader_messages import (
     CommitManifests,
     CommitRejected,
     CommitTimestamps,
+    FilePaths,
     FindHighestTag,
     GitQuery,
     GitQueryResult,
@@ -47,6 +48,7 @@ from reconciler.git.reader.reader_messages import (
     GitReadLimits,
     GitTarget,
     ListBuildContext,
+    ListFiles,
     ListFirstParents,
     ListRefs,
     PollResult,
@@ -283,6 +285,26 @@ class RepositoryPoller:
             limit=MAX_LISTED_COMMITS,
         )
         return await self._run(query)
+
+    async def list_files(
+        self,
+        location: GitLocation,
+        branch: str,
+        commit: str,
+        directories: tuple[str, ...],
+        *,
+        credentials: GitCredentials | None = None,
+    ) -> tuple[str, ...] | RepositoryUnreachable:
+        """Return the paths of a commit's files below some directories."""
+        query = ListFiles(
+            location=location,
+            credentials=credentials,
+            branch=branch,
+            commit=commit,
+            directories=directories,
+        )
+        result = await self._run(query)
+        return result.paths if isinstance(result, FilePaths) else result
 
     async def write_commit(
         self,

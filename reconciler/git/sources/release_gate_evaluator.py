@@ -7,7 +7,8 @@ checks and the commit history again, and finds approvals in the log.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import NamedTuple, Protocol
+from functools import partial
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -33,10 +34,8 @@ from reconciler.git.reader.reader_messages import (
     ReadRules,
     RepositoryUnreachable,
 )
-from reconciler.git.repository_url import GitCredentials, GitLocation
 from reconciler.git.sources.deploy_windows import MINUTE_MS
 from reconciler.git.sources.release_gate_decisions import (
-    MAX_EARLIER_COMMITS,
     MAX_PROMOTION_CANDIDATES,
     CommitPromotionCandidate,
     evaluate_gates,
@@ -45,7 +44,12 @@ from reconciler.git.sources.release_gate_decisions import (
     list_promotion_candidates,
     list_tried_commits,
 )
-from reconciler.git.sources.source_repositories import ListCommitsCallback
+from reconciler.git.sources.source_repositories import (
+    CommitHistoryReader,
+    ListCommitsCallback,
+    LocateRepository,
+)
+from reconciler.git.sources.workflow_history import WorkflowHistory
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.releases.next_commit import find_pending_resume, list_next_commits
 from reconciler.plan.releases.obstacle_effects import format_error_with_hint
@@ -60,50 +64,6 @@ from reconciler.plan.releases.tested_commits import (
 MAX_CACHED_ANCESTRIES = 64
 MAX_CACHED_LOGS = 16
 MAX_NAMED_LATER_COMMITS = 20
-
-LocateRepository = Callable[[Source], tuple[GitLocation, GitCredentials | None]]
-"""A callback that returns a source's repository and its credentials, or raises MillError."""
-
-
-class CommitHistoryReader(Protocol):
-    """The methods of `RepositoryPoller` that read commits other than the head of a branch."""
-
-    async def read_commit(
-        self,
-        location: GitLocation,
-        branch: str,
-        path: str,
-        commit: str = "",
-        *,
-        credentials: GitCredentials | None = None,
-        rules: ReadRules = ...,
-    ) -> PollResult:
-        """Read the manifests of a commit."""
-        ...
-
-    async def is_ancestor(
-        self,
-        location: GitLocation,
-        branch: str,
-        ancestor: str,
-        descendant: str,
-        *,
-        credentials: GitCredentials | None = None,
-    ) -> bool | RepositoryUnreachable:
-        """Return whether `descendant` is known to descend from `ancestor`."""
-        ...
-
-    async def list_earlier_commits(
-        self,
-        location: GitLocation,
-        branch: str,
-        commit: str,
-        limit: int,
-        *,
-        credentials: GitCredentials | None = None,
-    ) -> tuple[str, ...] | RepositoryUnreachable:
-        """Return up to `limit` commits before `commit` on its branch, newest first."""
-        ...
 
 
 class ReleaseGateDependencies(NamedTuple):
@@ -123,15 +83,18 @@ class ReleaseGateEvaluator:
         readers: ReleaseGateDependencies | None,
         locate: LocateRepository,
         read_secret: Callable[[str], str | None],
+        workflows: WorkflowHistory | None = None,
     ) -> None:
         self._ledger = ledger
         self._readers = readers
         self._locate = locate
         self._promotion = CommitPromotionCandidate()
         self._ancestries: dict[tuple[str, str], bool] = {}
-        self._history: tuple[str, ...] = ("",)  # the head, and the commits before it
         self._unreadable: set[str] = set()  # earlier commits that were rejected, as if unsigned
         self._checks = CheckPoller(read_secret, readers.read_checks if readers else None)
+        if readers is not None and workflows is None:
+            workflows = WorkflowHistory(self._checks, readers.history, locate)
+        self.workflows = workflows
         self._inputs: object = None
         self._logs: dict[tuple[str, str], CommitHistory] = {}
 
@@ -261,7 +224,7 @@ class ReleaseGateEvaluator:
         assert source.gates is not None
         if problem := find_problem_of_tested_commit(self._ledger.state, source, commit):
             return problem
-        if source.gates.checks and not await self._find_passed_commit(source, [commit]):
+        if source.gates.checks and not await self._find_passed_commit(source, [commit], head):
             return "its checks have not passed, or cannot be read"
         result = await self._find_history_problem(source, commit, head)
         return f"it {result}" if result and isinstance(result, str) else result
@@ -314,7 +277,7 @@ class ReleaseGateEvaluator:
         candidates = list_promotion_candidates(state, source, head, now_ms, retry=retry)
         if source.gates.checks and len(candidates) > 1:
             # If none has passed, the newest waits for its checks.
-            passed = await self._find_passed_commit(source, candidates)
+            passed = await self._find_passed_commit(source, candidates, head)
             candidates = [passed, *candidates] if passed else candidates
         obstacle = ""
         for commit in list(dict.fromkeys(candidates))[:MAX_PROMOTION_CANDIDATES]:
@@ -336,20 +299,16 @@ class ReleaseGateEvaluator:
         """If `head` has not passed its checks, select the newest earlier commit that has."""
         if source.tags or head in source.quarantined:
             return CommitPromotionCandidate(head)
-        checks = await self._checks.read(source, head)
+        checks = await self._read_results(source, head, head)
         if isinstance(checks, CheckResults) and checks.have_passed:
             return CommitPromotionCandidate(head)
-        if self._history[0] != head:
-            location, credentials = self._locate(source)
-            earlier = await self._require_readers().history.list_earlier_commits(
-                location, source.branch, head, MAX_EARLIER_COMMITS, credentials=credentials
-            )
-            if isinstance(earlier, RepositoryUnreachable):
-                return earlier
-            self._history = (head, *earlier)
-            self._unreadable &= set(earlier)
-        commits = list_next_commits(self._ledger.state, source, head, self._history, retry=retry)
-        commit = await self._find_passed_commit(source, commits)
+        assert self.workflows is not None
+        earlier = await self.workflows.list_earlier_commits(source, head)
+        if isinstance(earlier, RepositoryUnreachable):
+            return earlier
+        self._unreadable &= set(earlier)
+        commits = list_next_commits(self._ledger.state, source, head, (head, *earlier), retry=retry)
+        commit = await self._find_passed_commit(source, commits, head)
         if not commit or commit in self._unreadable:
             return CommitPromotionCandidate(head)
         problem = await self._find_history_problem(source, commit, head)
@@ -357,10 +316,10 @@ class ReleaseGateEvaluator:
             return problem
         return CommitPromotionCandidate(head, "" if problem else commit)
 
-    async def _find_passed_commit(self, source: Source, commits: Sequence[str]) -> str:
+    async def _find_passed_commit(self, source: Source, commits: Sequence[str], head: str) -> str:
         """Return the first of `commits` whose checks have passed, or ""."""
         for commit in commits:
-            checks = await self._checks.read(source, commit, is_newest=commit == commits[0])
+            checks = await self._read_results(source, commit, head, is_newest=commit == commits[0])
             if isinstance(checks, ChecksUnavailable):
                 # Keep the selection during an outage, so that its approval is not asked for again.
                 return self._promotion.commit if self._promotion.commit in commits else ""
@@ -459,12 +418,29 @@ class ReleaseGateEvaluator:
         self, source: Source, commit: CommitManifests, promotion: CommitPromotionCandidate
     ) -> CheckResults | ChecksUnavailable:
         """Read a commit's checks, or return a recent result if that keeps the commit waiting."""
-        checks = await self._checks.read(source, commit.sha)
+        checks = await self._read_results(source, commit.sha, promotion.branch_head)
         state = self._ledger.state
         now_ms = self._ledger.clock.wall_ms()
         if evaluate_gates(state, source, commit, now_ms, promotion, checks).is_open:
-            return await self._checks.read(source, commit.sha, must_be_current=True)
+            return await self._read_results(
+                source, commit.sha, promotion.branch_head, must_be_current=True
+            )
         return checks
+
+    async def _read_results(
+        self,
+        source: Source,
+        commit: str,
+        head: str,
+        *,
+        is_newest: bool = True,
+        must_be_current: bool = False,
+    ) -> CheckResults | ChecksUnavailable:
+        assert self.workflows is not None
+        read = partial(
+            self._checks.read, source, is_newest=is_newest, must_be_current=must_be_current
+        )
+        return await self.workflows.read_results(source, commit, head, read)
 
     def expire_cached_ci_checks(self) -> None:
         """Read the checks at the next poll, unless the forge has asked for a pause."""

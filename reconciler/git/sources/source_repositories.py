@@ -81,6 +81,63 @@ class PollBranchCallback(Protocol):
         ...
 
 
+LocateRepository = Callable[[Source], tuple[GitLocation, GitCredentials | None]]
+"""A callback that returns a source's repository and its credentials, or raises MillError."""
+
+
+class CommitHistoryReader(Protocol):
+    """The methods of `RepositoryPoller` that read commits other than the head of a branch."""
+
+    async def read_commit(
+        self,
+        location: GitLocation,
+        branch: str,
+        path: str,
+        commit: str = "",
+        *,
+        credentials: GitCredentials | None = None,
+        rules: ReadRules = ...,
+    ) -> PollResult:
+        """Read the manifests of a commit."""
+        ...
+
+    async def is_ancestor(
+        self,
+        location: GitLocation,
+        branch: str,
+        ancestor: str,
+        descendant: str,
+        *,
+        credentials: GitCredentials | None = None,
+    ) -> bool | RepositoryUnreachable:
+        """Return whether `descendant` is known to descend from `ancestor`."""
+        ...
+
+    async def list_earlier_commits(
+        self,
+        location: GitLocation,
+        branch: str,
+        commit: str,
+        limit: int,
+        *,
+        credentials: GitCredentials | None = None,
+    ) -> tuple[str, ...] | RepositoryUnreachable:
+        """Return up to `limit` commits before `commit` on its branch, newest first."""
+        ...
+
+    async def list_files(
+        self,
+        location: GitLocation,
+        branch: str,
+        commit: str,
+        directories: tuple[str, ...],
+        *,
+        credentials: GitCredentials | None = None,
+    ) -> tuple[str, ...] | RepositoryUnreachable:
+        """Return the paths of a commit's files below some directories."""
+        ...
+
+
 ReadSecret = Callable[[str], str | None]
 """A callback that returns a secret's plaintext value by name, or None if it does not exist."""
 

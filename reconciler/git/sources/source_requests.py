@@ -23,9 +23,9 @@ from reconciler.git.reader.reader_messages import (
     ReadRules,
     RepositoryUnreachable,
 )
-from reconciler.git.sources.release_gate_evaluator import CommitHistoryReader
 from reconciler.git.sources.source_recorder import SourceRecorder, can_store_suspensions, get_source
 from reconciler.git.sources.source_repositories import (
+    CommitHistoryReader,
     ListCommitsCallback,
     ReadCommitCallback,
     SourceRepositories,

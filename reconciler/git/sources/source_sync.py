@@ -129,14 +129,15 @@ class SourceSync:
         self._schedule = dependencies.schedule
         self._moves = dependencies.moves
         self._random = dependencies.chance
-        self._create_gatekeeper = partial(
+        create_gatekeeper = partial(
             ReleaseGateEvaluator,
             self._ledger,
             dependencies.gate_readers,
             repositories.locate,
             repositories.read_secret,
         )
-        self._gatekeeper = self._create_gatekeeper()
+        self._gatekeeper = create_gatekeeper()
+        self._create_gatekeeper = partial(create_gatekeeper, self._gatekeeper.workflows)
         self._compare_hotfixes = dependencies.compare_hotfixes
         self._compared: object = None  # the inputs of the last comparison
         self._polling = asyncio.Lock()

@@ -1,0 +1,126 @@
+"""Find the workflows that have not passed since a source's running commit.
+
+With path filters, a workflow runs only for the commits that change its files. A later commit still
+contains the code that it has failed on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from itertools import takewhile
+
+from msgspec.structs import replace
+
+from reconciler.fsm.state_records import Source
+from reconciler.git.forges.check_matching import CheckOutcome, decide_workflow_outcomes
+from reconciler.git.forges.check_poller import MAX_CACHED_COMMITS, CheckPoller
+from reconciler.git.forges.forge_checks import CheckResults, ChecksUnavailable, WorkflowResult
+from reconciler.git.forges.workflow_files import WORKFLOW_DIRECTORIES, may_have_workflow
+from reconciler.git.reader.reader_messages import RepositoryUnreachable
+from reconciler.git.sources.release_gate_decisions import MAX_EARLIER_COMMITS
+from reconciler.git.sources.source_repositories import CommitHistoryReader, LocateRepository
+
+ReadResults = Callable[[str], Awaitable[CheckResults | ChecksUnavailable]]
+Listing = tuple[str, ...] | RepositoryUnreachable
+
+
+class WorkflowHistory:
+    """Caches a source's earlier commits and their workflows. Plans share it with the polls, because
+    each commit costs several requests.
+    """
+
+    def __init__(
+        self, checks: CheckPoller, reader: CommitHistoryReader, locate: LocateRepository
+    ) -> None:
+        self._checks = checks
+        self._reader = reader
+        self._locate = locate
+        self._earlier_commits: dict[str, tuple[str, ...]] = {}
+        self._workflow_files: dict[str, tuple[str, ...]] = {}
+
+    async def read_results(
+        self, source: Source, commit: str, head: str, read: ReadResults
+    ) -> CheckResults | ChecksUnavailable:
+        """Return a commit's checks and, if they have passed, the workflows that still block it.
+
+        `read` is used for each commit that decides the result. Older readings do for the others.
+        """
+        results = await read(commit)
+        if isinstance(results, ChecksUnavailable) or not results.have_passed:
+            return results
+        if results.report is None or source.applied in ("", commit):
+            return results
+        commits = await self._list_undeployed_commits(source, commit, head)
+        if isinstance(commits, RepositoryUnreachable):
+            return ChecksUnavailable(commits.reason)
+        own = _decide_outcomes(results, results)
+        decided = {workflow for workflow, outcome in own.items() if outcome == "passed"}
+        unpassed = []
+        for sha in commits:
+            earlier = await self._checks.read(source, sha, is_newest=False)
+            if isinstance(earlier, ChecksUnavailable):
+                return earlier
+            if decided.issuperset(_decide_outcomes(earlier, results)):
+                continue
+            earlier = await read(sha)
+            if isinstance(earlier, ChecksUnavailable):
+                return earlier
+            for workflow, outcome in sorted(_decide_outcomes(earlier, results).items()):
+                if workflow not in decided and outcome != "passed":
+                    unpassed.append(WorkflowResult(workflow, sha, outcome))
+                decided.add(workflow)
+        paths = await self._list_workflow_files(source, commit) if unpassed else ()
+        if isinstance(paths, RepositoryUnreachable):
+            return ChecksUnavailable(paths.reason)
+        remaining = (r for r in unpassed if may_have_workflow(paths, source.forge_kind, r.workflow))
+        return replace(results, unpassed=tuple(remaining))
+
+    async def _list_undeployed_commits(self, source: Source, commit: str, head: str) -> Listing:
+        """Return the commits between the running one and `commit`, newest first."""
+        commits = await self.list_earlier_commits(source, head or commit)
+        if isinstance(commits, RepositoryUnreachable):
+            return commits
+        if commit in commits:
+            commits = commits[commits.index(commit) + 1 :]
+        elif head not in ("", commit):  # the earlier stage ran it on a branch that was merged
+            return await self._list_undeployed_commits(source, commit, commit)
+        deployed = {source.applied}
+        if source.applied not in commits:
+            # After a force push, the repository may no longer have that commit. All then count.
+            ancestors = await self.list_earlier_commits(source, source.applied)
+            deployed.update(() if isinstance(ancestors, RepositoryUnreachable) else ancestors)
+        return tuple(takewhile(lambda sha: sha not in deployed, commits))
+
+    async def list_earlier_commits(self, source: Source, commit: str) -> Listing:
+        """Return the commits before `commit` that gates consider, newest first."""
+        if commit in self._earlier_commits:
+            return self._earlier_commits[commit]
+        location, credentials = self._locate(source)
+        commits = await self._reader.list_earlier_commits(
+            location, source.branch, commit, MAX_EARLIER_COMMITS, credentials=credentials
+        )
+        return _remember(self._earlier_commits, commit, commits)
+
+    async def _list_workflow_files(self, source: Source, commit: str) -> Listing:
+        # Not from the forge's API, whose 404 may also mean that the token lacks a permission.
+        if commit in self._workflow_files:
+            return self._workflow_files[commit]
+        location, credentials = self._locate(source)
+        paths = await self._reader.list_files(
+            location, source.branch, commit, WORKFLOW_DIRECTORIES, credentials=credentials
+        )
+        return _remember(self._workflow_files, commit, paths)
+
+
+def _decide_outcomes(results: CheckResults, later: CheckResults) -> dict[str, CheckOutcome]:
+    if results.report is None or later.report is None:
+        return {}
+    return decide_workflow_outcomes(list(later.outcomes), results.report, later.report)
+
+
+def _remember(cache: dict[str, tuple[str, ...]], commit: str, listing: Listing) -> Listing:
+    if not isinstance(listing, RepositoryUnreachable):
+        cache[commit] = listing
+        if len(cache) > MAX_CACHED_COMMITS:
+            del cache[next(iter(cache))]
+    return listing
