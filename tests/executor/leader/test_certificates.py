@@ -24,6 +24,7 @@ from reconciler.executor.leader.certificates.acme_configuration import Certifica
 from reconciler.executor.leader.certificates.dns import DnsChallengeSolver, HostDnsChecker
 from reconciler.executor.leader.certificates.errors import AcmeRejectedError
 from reconciler.executor.leader.certificates.renewal_loop import (
+    MAX_CONCURRENT_DNS_CHECKS,
     RENEWAL_INFO_INTERVAL_S,
     CertificateRenewalLoop,
     list_certificate_problems,
@@ -41,6 +42,7 @@ from tests.support.acme_proxy import CHALLENGE_PATH, FINALIZE_PATH, AcmeProxy
 from tests.support.fake_replica import memory_ledger
 from tests.support.pebble import Pebble
 from tests.support.ports import free_base_port
+from tests.support.wait import wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -78,6 +80,8 @@ class CertificateHarness:
 
         async def resolve_addresses(host: str):
             self.resolved_hosts.append(host)
+            if host.endswith(".silent.test"):
+                await asyncio.Event().wait()
             return await lookup.resolve_addresses(host)
 
         loop = CertificateRenewalLoop(
@@ -119,6 +123,10 @@ class CertificateHarness:
         except TimeoutError:
             raise TimeoutError(f"{ledger.state.certificates} {self.problem_text()}") from None
         return state.certificates.get(host, CertificateRecord())
+
+    async def deploy_hosts(self, service: str, *hosts: str) -> None:
+        spec = slow_start_service(service, routes=tuple(Route(host=host) for host in hosts))
+        await self.create_cluster.has_ended(await self.create_cluster.deploy(spec))
 
     def problem_text(self) -> str:
         now_ms = self.create_cluster.links.cluster_time_ms()
@@ -279,6 +287,46 @@ async def test_no_order_for_host_that_resolves_elsewhere(
         await cert_harness.until(lambda record: record.pair)
     finally:
         pebble.set_a_record(HOST, "127.0.0.1")
+
+
+async def test_following_the_hint_for_one_host_keeps_another_hosts_renewal(
+    cert_harness: CertificateHarness, pebble: Pebble
+) -> None:
+    pebble.set_a_record("balanced.test", BALANCER)
+    pebble.set_a_record("elsewhere.test", "127.0.0.10")
+    await cert_harness.register_account(addresses=(BALANCER,))
+    await cert_harness.deploy_hosts("shop", "balanced.test", "elsewhere.test")
+    first = await cert_harness.until(lambda record: record.pair, "balanced.test")
+    failed = await cert_harness.until(lambda record: record.error, "elsewhere.test")
+    _, *addresses = failed.error.split(" --public-ip ")
+    assert addresses == [f"{BALANCER}/32", "127.0.0.10"]
+    await cert_harness.operations.configure(ConfigureAcmeRequest(addresses=tuple(addresses)))
+    ledger = cert_harness.create_cluster.ledger
+    await ledger.propose_command(c.RenewCertificate("balanced.test"))
+    await cert_harness.until(lambda record: record.pair != first.pair, "balanced.test")
+
+    await cert_harness.operations.configure(ConfigureAcmeRequest(addresses=("127.0.0.10",)))
+    await ledger.propose_command(c.RenewCertificate("balanced.test"))
+    await cert_harness.until(lambda record: "not a node" in record.error, "balanced.test")
+
+
+@pytest.mark.parametrize(("count", "error"), [(12, ""), (MAX_CONCURRENT_DNS_CHECKS + 5, "silent")])
+async def test_hosts_with_silent_dns_delay_no_other_order(
+    cert_harness: CertificateHarness, count: int, error: str
+) -> None:
+    await cert_harness.register_account()
+    await cert_harness.until(lambda record: record.pair)
+    silent = [f"a{number}.silent.test" for number in range(count)]
+    for host in silent:
+        await cert_harness.create_cluster.ledger.propose_command(
+            c.FailCertificateOrder(host=host, error=error, at_ms=0, retry_ms=0, counts=False)
+        )
+    await cert_harness.deploy_hosts("silent", *silent)
+    await wait_until(lambda: silent[0] in cert_harness.resolved_hosts)
+    await cert_harness.deploy_hosts("new", "new.test")
+    await cert_harness.until(lambda record: record.pair, "new.test")
+    assert cert_harness.front.pebble.log().count("silent.test") == 0
+    assert len(cert_harness.resolved_hosts) == min(count, MAX_CONCURRENT_DNS_CHECKS) + 2
 
 
 async def test_rate_limit_is_respected_until_retry_after(cert_harness: CertificateHarness) -> None:

@@ -83,11 +83,13 @@ class HostDnsChecker:
             raise HostDoesNotResolveToClusterError(
                 f"{host} has no address in DNS", hint=f"point it to {target}"
             )
+        # The option replaces the list, and other hosts' renewals depend on its present entries.
+        options = " ".join(f"--public-ip {entry}" for entry in (*extra_networks, resolved[0]))
         raise HostDoesNotResolveToClusterError(
             f"{host} resolves to {_format_addresses(resolved)}, which is not a node of this "
             "cluster",
             hint=f"point it to {target}; or, if that address forwards to the cluster, run: mill "
-            f"certificates set --public-ip {resolved[0]}",
+            f"certificates set {options}",
         )
 
     async def diagnose(self, host: str, state: State) -> str:

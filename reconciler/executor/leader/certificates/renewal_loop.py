@@ -9,9 +9,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
-from collections.abc import Callable, Mapping
+from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping
 from datetime import datetime
-from itertools import islice
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -65,6 +65,10 @@ POLL_INTERVAL_S = 10.0
 """How often renewal and retry times are checked if the state does not change."""
 MAX_CONCURRENT_ORDERS = 4
 """Orders run concurrently, so that one slow order does not delay all other hosts."""
+MAX_CONCURRENT_DNS_CHECKS = 64
+"""Applies separately to hosts with and without an error, so that hosts whose name servers stay
+silent delay no other host.
+"""
 EDGE_CONFIRM_TIMEOUT_S = 30.0
 """How long to wait for all edges to serve a challenge token before requesting validation anyway."""
 OVERDUE_ORDER_MS = 30 * 60_000
@@ -108,12 +112,15 @@ class CertificateRenewalLoop(msgspec.Struct):
     poll_interval_s: float = POLL_INTERVAL_S
     renewal_info_interval_s: float = RENEWAL_INFO_INTERVAL_S
     _order_tasks: dict[str, asyncio.Task[None]] = msgspec.field(default_factory=dict)
+    _dns_tasks: dict[str, asyncio.Task[None]] = msgspec.field(default_factory=dict)
+    _checked_hosts: set[str] = msgspec.field(default_factory=set)
+    """The hosts that have passed the DNS check, and wait for their order to start."""
     _cooldowns: dict[str, tuple[float, str]] = msgspec.field(default_factory=dict)
     _suggested_renewal_ms: dict[bytes, int] = msgspec.field(default_factory=dict)
     _last_attempt: dict[str, int] = msgspec.field(default_factory=dict)
     _attempt_count: int = 0
     _outage_hosts: set[str] = msgspec.field(default_factory=set)
-    _order_finished: asyncio.Event = msgspec.field(default_factory=asyncio.Event)
+    _task_finished: asyncio.Event = msgspec.field(default_factory=asyncio.Event)
 
     async def run(self, _term: int) -> None:
         async with asyncio.TaskGroup() as group:
@@ -125,38 +132,43 @@ class CertificateRenewalLoop(msgspec.Struct):
                 now_ms = self.agents.cluster_time_ms()
                 if state.acme is not account:
                     account = state.acme
-                    for task in self._order_tasks.values():
-                        task.cancel()  # the order belongs to the previous account
+                    self._checked_hosts.clear()
+                    for task in (*self._order_tasks.values(), *self._dns_tasks.values()):
+                        task.cancel()  # it uses the previous account or addresses
                 if _may_contact_server(state) and now_ms is not None:
-                    for host in self._hosts_to_start(state, now_ms):
-                        self._start_order_task(group, host)
+                    self._start_due_tasks(group, state, now_ms)
                 await self._wait_for_change(state)
 
-    def _hosts_to_start(self, state: State, now_ms: int) -> list[str]:
-        """Return the hosts whose certificate orders should run now, starting with those that have
-        an open order.
+    def _start_due_tasks(self, group: asyncio.TaskGroup, state: State, now_ms: int) -> None:
+        """Start the DNS checks and orders that are due and have a free slot, open orders first.
 
-        During a suspected outage of the ACME server, return only a few, least recently tried first.
+        During a suspected outage of the ACME server, order only a few, least recently tried first.
         """
         outage = state.certificates.get(ACME_SERVER_ENTRY)
         if is_order_backing_off(outage, now_ms):
-            return []
+            return
         hosts = [host for host, record in state.certificates.items() if record.order is not None]
         hosts += hosts_due_for_order(state, now_ms, self._suggested_renewal_ms)
         if outage is not None:
             hosts.sort(key=lambda host: self._last_attempt.get(host, 0))
-        free_slots = (
-            MAX_ORDERS_DURING_OUTAGE if outage is not None else MAX_CONCURRENT_ORDERS
-        ) - len(self._order_tasks)
-        free = (
-            host
-            for host in hosts
-            if host not in self._order_tasks and not self._is_cooling_down(host)
-        )
-        return list(islice(free, max(0, free_slots)))
+        max_orders = MAX_ORDERS_DURING_OUTAGE if outage is not None else MAX_CONCURRENT_ORDERS
+        self._checked_hosts.intersection_update(hosts)
+        checks = Counter(bool(self._record_for(host).error) for host in self._dns_tasks)
+        for host in hosts:
+            if host in self._order_tasks or host in self._dns_tasks or self._is_cooling_down(host):
+                continue
+            record = self._record_for(host)
+            has_error = bool(record.error)
+            if record.order is not None or host.startswith("*.") or host in self._checked_hosts:
+                if len(self._order_tasks) < max_orders:
+                    self._checked_hosts.discard(host)
+                    self._start_task(group, self._order_tasks, host, self._run_order)
+            elif checks[has_error] < MAX_CONCURRENT_DNS_CHECKS:
+                checks[has_error] += 1
+                self._start_task(group, self._dns_tasks, host, self._check_dns)
 
     async def _wait_for_change(self, seen: State) -> None:
-        """Wait until routes, certificates or the account change, an order finishes, or it is time
+        """Wait until routes, certificates or the account change, a task finishes, or it is time
         to poll.
         """
 
@@ -171,19 +183,25 @@ class CertificateRenewalLoop(msgspec.Struct):
 
         await wait_for_first_completed(
             self.ledger.wait_until(has_changed),
-            self._order_finished.wait(),
+            self._task_finished.wait(),
             timeout_s=self.poll_interval_s,
         )
-        self._order_finished.clear()
+        self._task_finished.clear()
 
-    def _start_order_task(self, group: asyncio.TaskGroup, host: str) -> None:
+    def _start_task(
+        self,
+        group: asyncio.TaskGroup,
+        tasks: dict[str, asyncio.Task[None]],
+        host: str,
+        step: Callable[[str], Awaitable[None]],
+    ) -> None:
         def on_done(_: asyncio.Task[None]) -> None:
-            self._order_tasks.pop(host, None)
-            self._order_finished.set()
+            del tasks[host]
+            self._task_finished.set()
 
-        attempt = retry_contained("host", host, lambda: self._attempt_order(host))
-        self._order_tasks[host] = group.create_task(attempt)
-        self._order_tasks[host].add_done_callback(on_done)
+        attempt = retry_contained("host", host, lambda: self._attempt_step(host, step))
+        tasks[host] = group.create_task(attempt)
+        tasks[host].add_done_callback(on_done)
 
     def _start_cooldown(self, host: str, seconds: float) -> None:
         """Skip a host for a while. The cooldown ends early if its recorded error changes, as by a
@@ -203,13 +221,10 @@ class CertificateRenewalLoop(msgspec.Struct):
 
     # -- one host ------------------------------------------------------------------------------
 
-    async def _attempt_order(self, host: str) -> None:
-        """Make one attempt to get the host's certificate, and record the result in the log."""
-        self._attempt_count += 1
-        self._last_attempt[host] = self._attempt_count
+    async def _attempt_step(self, host: str, step: Callable[[str], Awaitable[None]]) -> None:
+        """Run a host's DNS check or order once, and record a failure in the log."""
         try:
-            await self._run_order(host)
-            self._outage_hosts.discard(host)
+            await step(host)
         except ProposalRejectedError as rejection:
             log.info("order_over", host=host, reason=rejection.what)
         except HostDoesNotResolveToClusterError as error:
@@ -243,7 +258,13 @@ class CertificateRenewalLoop(msgspec.Struct):
                 host, MillError(f"the certificate order failed unexpectedly: {error}")
             )
 
+    async def _check_dns(self, host: str) -> None:
+        await self.dns_checker.check_resolves_to_cluster(host, self.ledger.state)
+        self._checked_hosts.add(host)
+
     async def _run_order(self, host: str) -> None:
+        self._attempt_count += 1
+        self._last_attempt[host] = self._attempt_count
         state = self.ledger.state
         account = state.acme
         record = state.certificates.get(host, CertificateRecord())
@@ -252,8 +273,6 @@ class CertificateRenewalLoop(msgspec.Struct):
         client = await self._create_client(account)
         order = record.order
         if order is None:
-            if not host.startswith("*."):
-                await self.dns_checker.check_resolves_to_cluster(host, state)
             order = await self._create_order(client, account, host, record)
         key = self._unseal(f"order {host}", order.key)
         if order.txt:
@@ -273,6 +292,7 @@ class CertificateRenewalLoop(msgspec.Struct):
                 ends_ms=certificate.not_after_ms,
             )
         )
+        self._outage_hosts.discard(host)
         log.info("certificate_issued", host=host)
 
     async def _create_client(self, account: AcmeAccount) -> AcmeClient:
