@@ -8,11 +8,14 @@ from collections.abc import Iterable, Iterator
 from reconciler.language.spec import Route, ServiceSpec
 
 CACHE_CONTROL = "cache-control"
+REVALIDATE = "no-cache, max-age=0"
+"""Fastly ignores `no-cache`, and would apply its default lifetime without the age."""
 
 _DIRECTIVE_RE = re.compile(r'(?:"(?:\\.|[^"\\])*"|[^,])+')
 _SHARING_RE = re.compile(r"public|s-maxage=.*", re.IGNORECASE)
 _LIFETIME_RE = re.compile(r"public|immutable|(max-age|s-maxage|stale-).*[1-9].*", re.IGNORECASE)
-_RESTRICTION_RE = re.compile(r"no-store|no-cache|private|(max-age|s-maxage)=0+", re.IGNORECASE)
+_RESTRICTION_RE = re.compile(r"private|(max-age|s-maxage)=0+", re.IGNORECASE)
+_IGNORED_BY_FASTLY_RE = re.compile(r"no-store|no-cache", re.IGNORECASE)
 
 
 def _split_directives(value: str) -> list[str]:
@@ -25,8 +28,15 @@ def remove_cache_lifetime(value: str) -> str:
     Returns "" unless the others restrict caching: a CDN gives its default lifetime to a response
     that has only `must-revalidate`.
     """
-    kept = [text for text in _split_directives(value) if not _LIFETIME_RE.fullmatch(text)]
-    return ", ".join(kept) if any(map(_RESTRICTION_RE.fullmatch, kept)) else ""
+    directives = _split_directives(value)
+    kept = [text for text in directives if not _LIFETIME_RE.fullmatch(text)]
+    if any(map(_RESTRICTION_RE.fullmatch, kept)):
+        return ", ".join(kept)
+    if not any(map(_IGNORED_BY_FASTLY_RE.fullmatch, kept)):
+        return ""
+    if kept != directives:
+        kept.append("max-age=0")
+    return ", ".join(kept)
 
 
 def is_shared_caching_requested(route: Route) -> bool:

@@ -22,6 +22,7 @@ AUTH = 'auth = "admins"'
 FORWARD_AUTH = 'forward_auth = "http://sso.mill/check?line=200&path="'
 ALLOW = f'allow = ["{OFFICE}"]'
 STAFF = ("Authorization: Basic am9lOnB3", f"X-Forwarded-For: {OFFICE}")
+REVALIDATE = "no-cache, max-age=0"
 FOR_A_YEAR = "public, max-age=31536000, immutable"
 CDN_HEADERS = (
     "cdn-cache-control: max-age=60",
@@ -141,7 +142,7 @@ async def test_only_the_routes_own_public_or_s_maxage_wins(
 ) -> None:
     await site.publish(rule, set_policy(policy))
     assert await site.get_policy(200, "no-cache") == expected
-    assert await site.get_policy(404) == "private, no-cache"
+    assert await site.get_policy(404) == f"private, {REVALIDATE}"
 
 
 async def test_protected_preview_is_private_although_its_route_is_public(site: Site) -> None:
@@ -156,7 +157,7 @@ async def test_protected_preview_is_private_although_its_route_is_public(site: S
         ("max-age=9, must-revalidate, stale-if-error=9", ""),
         ("private, Max-Age=9", "private"),
         ("no-store", "no-store"),
-        ("no-cache, s-maxage=9", "no-cache"),
+        ("no-cache, s-maxage=9", REVALIDATE),
         ("public, max-age=0, must-revalidate", "max-age=0, must-revalidate"),
         (r"""max-age=9, private, a="')%%REQ(b)%\, :" """, r"""private, a="')%%REQ(b)%\, :" """),
     ],
@@ -168,7 +169,7 @@ async def test_routes_policy_gives_errors_no_lifetime(
     for status in (200, 304, 399):
         assert await site.get_policy(status, "max-age=1") == policy.strip()
     for status in (400, 404, 503):
-        assert await site.get_policy(status, source=OFFICE) == (for_errors.strip() or "no-cache")
+        assert await site.get_policy(status, source=OFFICE) == (for_errors.strip() or REVALIDATE)
         assert await site.get_policy(status, "max-age=1") == (for_errors.strip() or "max-age=1")
         assert (await site.get(status)).headers["x-frame-options"] == "DENY"
 
@@ -216,7 +217,7 @@ async def test_redirect_to_the_sign_in_page_is_not_stored(site: Site) -> None:
 
 async def test_plain_route_changes_only_a_bare_404_towards_a_trusted_proxy(site: Site) -> None:
     await site.publish()
-    assert await site.get_policy(404) == "no-cache"
+    assert await site.get_policy(404) == REVALIDATE
     assert await site.get_policy(404, source=OFFICE) == ""
     for status in (200, 304, 410, 500):
         assert await site.get_policy(status) == ""

@@ -11,6 +11,7 @@ from typing import Any
 from reconciler.edge.routing_table import PathRoute
 from reconciler.language.cache_control import (
     CACHE_CONTROL,
+    REVALIDATE,
     is_shared_caching_requested,
     remove_cache_lifetime,
 )
@@ -107,7 +108,7 @@ _HAS_CACHING_HEADER = " || ".join(
 _NOT_FOUND_HEADER = {
     "header": {
         "key": CACHE_CONTROL,
-        "value": f"%CEL(response.code != 404 ? '' : {_HAS_CACHING_HEADER} ? '' : 'no-cache')%",
+        "value": f"%CEL(response.code != 404 ? '' : {_HAS_CACHING_HEADER} ? '' : '{REVALIDATE}')%",
     },
     "append_action": "ADD_IF_ABSENT",
 }
@@ -160,7 +161,7 @@ def limit_lifetime_to_successes(header_format: str) -> str:
     is_error = f"int(response.headers[':status']) >= {MIN_ERROR_STATUS}"
     error_value = _quote_for_cel(for_errors)
     if not for_errors:  # A cache's default lifetime may be longer than the route's.
-        error_value = f"('{CACHE_CONTROL}' in response.headers ? '' : 'no-cache')"
+        error_value = f"('{CACHE_CONTROL}' in response.headers ? '' : '{REVALIDATE}')"
     return f"%CEL({is_error} ? {error_value} : {_quote_for_cel(value)})%"
 
 
