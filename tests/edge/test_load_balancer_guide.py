@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -20,6 +21,8 @@ from tests.edge.front_proxies import (
     replace_addresses,
     run_proxy,
 )
+from tests.edge.plain_routes import HOST
+from tests.edge.raw import read_response
 from tests.edge.scripted_backend import ScriptedBackend, script_response
 from tests.edge.visitors import BALANCER, CDN, OFFICE, OUTSIDER, visit
 
@@ -101,6 +104,36 @@ async def test_balancer_behind_a_cdn_passes_on_the_cdns_visitor(
             assert kind == "tcp" or seen["x-forwarded-for"] == f"{OUTSIDER},{BALANCER}"
         for source, status in ((OUTSIDER, 403), (OFFICE, 200), (OUTSIDER, 403)):
             assert (await visit(cdn, source, "/office/export.csv")).status == status
+
+
+@each_balancer
+async def test_balancer_passes_on_an_upload_of_2_mb(
+    kind: str, web: EchoBackend, tmp_path: Path
+) -> None:
+    async with run_balancer(kind, web, tmp_path, behind_cdn=False) as balancer:
+        reader, writer = await asyncio.open_connection(balancer.address, balancer.http_port)
+        with contextlib.closing(writer):
+            head = f"POST / HTTP/1.1\r\nHost: {HOST}\r\nContent-Length: {2 << 20}\r\n\r\n"
+            writer.write(head.encode() + b"x" * (2 << 20))
+            assert (await read_response(reader)).status == 200
+
+
+@pytest.mark.soak
+@pytest.mark.timeout(300)
+@each_balancer
+async def test_quiet_websocket_outlasts_the_balancers_default_timeout(
+    kind: str, web: EchoBackend, tmp_path: Path
+) -> None:
+    async with run_balancer(kind, web, tmp_path, behind_cdn=False) as balancer:
+        reader, writer = await asyncio.open_connection(balancer.address, balancer.http_port)
+        with contextlib.closing(writer):
+            upgrade = "Upgrade: websocket\r\nConnection: upgrade"
+            writer.write(f"GET / HTTP/1.1\r\nHost: {HOST}\r\n{upgrade}\r\n\r\n".encode())
+            assert b" 101 " in await reader.readuntil(b"\r\n\r\n")
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(reader.read(), 65)  # nginx has 60 s, Debian's HAProxy 50 s
+            writer.write(b"x")
+            assert await reader.read(1) == b"x"
 
 
 async def test_cdn_keeps_public_files_but_no_protected_or_missing_file(tmp_path: Path) -> None:
