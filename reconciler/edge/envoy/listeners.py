@@ -33,6 +33,7 @@ from reconciler.edge.certificate_filter_chains import (
 from reconciler.edge.envoy import prompt_close
 from reconciler.edge.envoy.access_log import ACCESS_LOG
 from reconciler.edge.envoy.cache_headers import TRUSTED_PROXY_CACHE_FILTERS
+from reconciler.edge.envoy.lua_sharing import share_lua_interpreters
 from reconciler.edge.envoy.proxy_protocol import PROXY_PROTOCOL_FILTERS, match_proxy_header
 from reconciler.edge.envoy.routes import (
     ALT_SVC_METADATA,
@@ -135,6 +136,7 @@ def build_http_listener(ingress: IngressConfig) -> Any:
         _filter_chains("http", ingress, inline),
         exclusive=bool(ingress.netns_path),
     )
+    share_lua_interpreters(listener)
     listener.filter_chain_matcher.CopyFrom(build_filter_chain_matcher("http", ingress, ()))
     if ingress.proxy_protocol_from:
         listener.listener_filters.extend(PROXY_PROTOCOL_FILTERS)
@@ -239,6 +241,7 @@ def _chain_templates(name: str, ingress: IngressConfig) -> Any:
     listener = json_format.ParseDict(
         {"filter_chains": _filter_chains(name, ingress, make_filter)}, listener_pb2.Listener()
     )
+    share_lua_interpreters(listener)
     if name != HTTP3_LISTENER:
         prompt_close.add_network_filters(listener)
     return listener.filter_chains
@@ -589,7 +592,9 @@ def build_dynamic_filter_config_reference(name: str) -> dict[str, Any]:
 def build_dynamic_connection_manager_config(name: str, *, access_log_enabled: bool) -> Any:
     """Build the TypedExtensionConfig that serves a connection manager over ECDS."""
     manager = build_http_connection_manager_filter(name, access_log_enabled=access_log_enabled)
-    return json_format.ParseDict(manager, extension_pb2.TypedExtensionConfig())
+    config = json_format.ParseDict(manager, extension_pb2.TypedExtensionConfig())
+    share_lua_interpreters(config)
+    return config
 
 
 # A listener selects a filter chain by the kind of peer, and with TLS also by SNI name.
