@@ -7,6 +7,8 @@ from reconciler.language.spec import ServiceSpec
 
 def select_probe_host(spec: ServiceSpec) -> str:
     """Return the Host header of a service's probes, or "" for the container's address."""
+    if spec.restored_probe_host is not None:
+        return spec.restored_probe_host
     return spec.health.host or next(iter(_list_served_hosts(spec)), "")
 
 

@@ -58,6 +58,7 @@ class PlanServiceRollback(Call[ServiceRollbackPlanResponse], frozen=True):
     ] = None
     hold: Annotated[bool, Query("Plan to hold the services' source")] = False
     strategy: StrategyParam = ""
+    keep_routes: Annotated[bool, Query("Go to other containers, and keep the live routes")] = False
 
 
 class PlanRollbackWithData(Call[RollbackWithDataPlanResponse], frozen=True):

@@ -353,13 +353,15 @@ class RollbackServiceRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=
 
     `to` is the target revision; null selects the latest revision that differs from the live one
     and was not rolled back, and keeps the current number of replicas. The request is rejected if
-    the target is not `expected_to`.
+    the target is not `expected_to`. `keep_routes` keeps the live routes, and by default selects
+    the latest good revision with other containers.
     """
 
     to: int | None = None
     hold: bool | UnsetType = UNSET
     reason: str | UnsetType = UNSET
     expected_to: int | UnsetType = UNSET
+    keep_routes: bool | UnsetType = UNSET
 
 
 class ScaleServiceRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

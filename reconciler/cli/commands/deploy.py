@@ -332,6 +332,11 @@ class _RevisionOrDeploy(click.IntRange):
     help="With --hold: the reason for pausing the git source, shown in its status",
 )
 @click.option(
+    "--keep-routes",
+    is_flag=True,
+    help="Keep the current routes, and go to the newest good revision with other containers",
+)
+@click.option(
     "--with-data",
     is_flag=True,
     help="Undo the service's last upgrade, and restore the backups that preceded it",
@@ -355,6 +360,7 @@ def roll_back_services(
     to: int | str | None,
     hold: bool | None,
     reason: str,
+    keep_routes: bool,
     with_data: bool,
     volumes: tuple[str, ...],
     strategy: str | None,
@@ -379,9 +385,12 @@ def roll_back_services(
       mill rollback web
       mill rollback web --to 3 --dry-run
       mill rollback web worker --hold
+      mill rollback web --keep-routes
       mill rollback gitea --with-data --volume db
     """
     if with_data:
+        if keep_routes:
+            raise click.UsageError("--keep-routes cannot be used with --with-data")
         if also or strategy or hold is False:
             raise click.UsageError(
                 "--with-data takes one service, and neither --strategy nor --no-hold; name the "
@@ -405,10 +414,13 @@ def roll_back_services(
     asks = can_ask(settings) and not (yes or dry_run)
     if hold is None and asks:
         hold = _offer_hold(settings, (service, *also))
-    body = RollbackServiceRequest(to, hold or UNSET, reason or UNSET)
+    body = RollbackServiceRequest(
+        to, hold or UNSET, reason or UNSET, keep_routes=keep_routes or UNSET
+    )
     if dry_run or asks:
         plan, raw = send_call(
-            settings, PlanServiceRollback(service, also, to, bool(hold), strategy or "")
+            settings,
+            PlanServiceRollback(service, also, to, bool(hold), strategy or "", keep_routes),
         )
         lines = [f"  {sanitize_line(plan.summary)}", *format_plan(plan)]
         if dry_run:

@@ -14,6 +14,7 @@ or a hotfix makes one. A scaling or a single service's rollback is a difference 
 | What runs, and how does it differ from git? | `running` |
 | Why is a commit not deployed, and what frees it? | `obstacles`, with `sync_requests` |
 | Where does a rollback go, and what must be kept for it? | `rollback_targets`, `retention` |
+| Which revisions have the same containers, and which were rejected? | `container_versions` |
 | Has any part of a commit been rolled back before? | `rolled_back` |
 | Which services roll forward to the version that was rolled back? | `roll_forwards` |
 | Which services have kept a new image, because the old one did not start? | `kept_images` |

@@ -16,10 +16,12 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
     Deploy,
     PinnedSecretVersion,
+    RejectedContainers,
     ServiceChange,
     SourceDeployHold,
     TaskChange,
 )
+from reconciler.plan.releases.container_versions import list_containers_to_avoid
 from reconciler.plan.releases.failures import FailedVersion, FailureTracker, RolledBackSecret
 from reconciler.plan.releases.roll_forwards import is_roll_forward
 from reconciler.plan.releases.versions import (
@@ -151,6 +153,7 @@ class ReleaseHistory(msgspec.Struct, frozen=True):
     `decisive_deploys` have overruled an earlier record, or hold the result of a service's watch.
     `masked_watches` ran beside a hotfix, by commit. `hotfixed` are the workloads that run one now.
     `rolled_forward` are the services that have rolled forward to the version of a failed commit.
+    `rejected_containers` are those that `mill rollback --keep-routes` has left, by service.
     """
 
     releases: dict[str, Release] = {}
@@ -167,6 +170,7 @@ class ReleaseHistory(msgspec.Struct, frozen=True):
     masked_watches: Mapping[str, MaskedWatch] = {}
     hotfixed: frozenset[str] = frozenset()
     rolled_forward: frozenset[str] = frozenset()
+    rejected_containers: Mapping[str, Sequence[RejectedContainers]] = {}
 
     @property
     def commit_releases(self) -> list[Release]:
@@ -316,6 +320,11 @@ class _Replay:
             self._watches.list_masked_watches(),
             frozenset(self._watches.hotfixes.running),
             frozenset(self._rolled_forward),
+            {
+                name: rejected
+                for name in self._services.keys() & self._state.services.keys()
+                if (rejected := list_containers_to_avoid(self._state, self._state.services[name]))
+            },
         )
 
     def _add_switch(self, deploy: Deploy) -> None:

@@ -12,7 +12,14 @@ from reconciler.fsm.deploy_ids import deploy_number, deploy_order
 from reconciler.fsm.deploys_in_backups import list_sources_of_deploy
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, DeployTrigger, Revision, Service
-from reconciler.language.spec import ServiceSpec
+from reconciler.language.spec import ServiceSpec, spec_hash
+from reconciler.plan.kept_routes import with_routes_of
+from reconciler.plan.releases.container_versions import (
+    has_same_containers,
+    is_rejected,
+    is_version_rejected,
+    list_containers_to_avoid,
+)
 from reconciler.plan.releases.history import (
     RELEASES_FORMAT,
     Release,
@@ -20,7 +27,7 @@ from reconciler.plan.releases.history import (
     find_release_history,
 )
 from reconciler.plan.releases.running import is_revision_of_release
-from reconciler.plan.releases.versions import get_version
+from reconciler.plan.releases.versions import WorkloadVersion, get_version
 from reconciler.plan.same_version import is_same_version
 
 MAX_LISTED_COMMITS = 5
@@ -37,11 +44,15 @@ def list_earlier_good_releases(history: ReleaseHistory) -> Iterator[Release]:
             current is not None
             and deploy_number(release.id) < deploy_number(current.id)
             and current.differs_from_earlier(release)
-            and not _has_failed(history, release)
-            and not list_rolled_back_services(history, release)
+            and is_good_release(history, release)
         ):
             yield release
             current = release
+
+
+def is_good_release(history: ReleaseHistory, release: Release) -> bool:
+    """Return True if neither a release nor any of its services has failed or was rolled back."""
+    return not list_rolled_back_services(history, release) and not _has_failed(history, release)
 
 
 def _has_failed(history: ReleaseHistory, release: Release) -> bool:
@@ -85,11 +96,16 @@ def _has_same_hotfix(release: Release, other: Release) -> bool:
 
 def list_rolled_back_services(history: ReleaseHistory, release: Release) -> list[str]:
     """Return the services whose version in `release` a user has rolled back by name."""
-    return sorted(
+    names = {
         name
         for name in {name for name, _ in history.marked_versions} & release.services.keys()
         if history.is_version_marked(name, release.services[name])
-    )
+    }
+    for name, entries in history.rejected_containers.items():
+        version = release.services.get(name)
+        if version and any(is_version_rejected(rejected, version) for rejected in entries):
+            names.add(name)
+    return sorted(names)
 
 
 def find_source_rollback_target(
@@ -207,7 +223,7 @@ def find_origin_of_automatic_rollback(state: State, failed: Deploy) -> DeployTri
 
 
 def find_service_rollback_target(
-    state: State, service: Service, to: int | None
+    state: State, service: Service, to: int | None, *, keeps_routes: bool = False
 ) -> tuple[Revision, ServiceSpec]:
     """Return the revision to roll a service back to, and the spec to deploy.
 
@@ -227,10 +243,15 @@ def find_service_rollback_target(
             raise NotFound(f"cannot roll back: {service.name} has no revision {to}", hint=hint)
         return revision, state.spec_of_revision(revision)
     live = service.find_revision(service.live)
-    target = find_previous_revision(state, service)
+    target = find_previous_revision(state, service, keeps_routes=keeps_routes)
     if live is None or numbers[0] >= service.live:
         raise Conflict(
             f"cannot roll back: {service.name} has no revision before {service.live}", hint=hint
+        )
+    if target is None and keeps_routes:
+        raise Conflict(
+            f"cannot roll back {service.name}: no good revision has other containers",
+            hint=f"choose one with --to, or deploy the manifest that you want; {hint}",
         )
     if target is None:
         others = any(not is_same_service_version(state, r, live) for r in service.revisions)
@@ -244,9 +265,11 @@ def find_service_rollback_target(
     )
 
 
-def find_previous_revision(state: State, service: Service) -> Revision | None:
+def find_previous_revision(
+    state: State, service: Service, *, keeps_routes: bool = False
+) -> Revision | None:
     """Return the default target of a service's rollback: its latest revision that differs from the
-    live one and was not rolled back.
+    live one and was not rolled back. With `keeps_routes`, its containers must differ.
     """
     live = service.find_revision(service.live)
     return next(
@@ -256,19 +279,34 @@ def find_previous_revision(state: State, service: Service) -> Revision | None:
             if live is not None
             and revision.number < live.number
             and not is_same_service_version(state, revision, live)
+            and (not keeps_routes or _can_replace_containers(state, service, live, revision))
         ),
         None,
     )
+
+
+def _can_replace_containers(
+    state: State, service: Service, live: Revision, target: Revision
+) -> bool:
+    """Return True if `target` has other containers, which have not failed with the live routes."""
+    if has_same_containers(state, target, live):
+        return False
+    running = state.spec_of_revision(live)
+    spec = with_routes_of(state.spec_of_revision(target), running)
+    spec = replace(spec, replicas=running.replicas)
+    version = WorkloadVersion(spec_hash(spec), target.digest, spec)
+    return not find_release_history(state, service.owner).is_version_marked(service.name, version)
 
 
 def list_good_revisions(state: State, service: Service) -> Iterator[Revision]:
     """Yield the latest revision of each version that was not rolled back, newest first.
 
     A service without a source has no other record of what it should run, so there a second
-    rollback undoes the first.
+    rollback undoes the first, unless that has kept the routes.
     """
     seen: list[Revision] = []
-    is_rolled_back = False
+    avoided = list_containers_to_avoid(state, service)
+    rolled_back: set[int] = set()
     reverted_from = math.inf
     for revision in reversed(service.revisions):
         deploy = state.deploys.get(revision.deploy)
@@ -280,11 +318,16 @@ def list_good_revisions(state: State, service: Service) -> Iterator[Revision]:
             reverted_from = deploy_number(deploy.reverts)
         if not any(is_same_service_version(state, revision, other) for other in seen):
             seen.append(revision)
-            if not is_rolled_back and not _is_revision_marked(state, service, revision):
+            spec = state.spec_of_revision(revision)
+            if not (
+                revision.number in rolled_back
+                or any(is_rejected(rejected, revision, spec) for rejected in avoided)
+                or _is_revision_marked(state, service, revision)
+            ):
                 yield revision
-        is_rolled_back = (
-            deploy is not None and deploy.origin.kind == "rollback" and service.owner != "manual"
-        )
+        if deploy is not None and deploy.origin.kind == "rollback" and service.owner != "manual":
+            # By number: the next retained revision may be a much older, good one.
+            rolled_back.update(c.from_revision for c in deploy.changes if c.service == service.name)
 
 
 def _is_revision_marked(state: State, service: Service, revision: Revision) -> bool:

@@ -79,11 +79,13 @@ def _check_services(request: RollbackRequest, state: State) -> None:
         return
     choices = [_advise_on_cancel(deploy, _describe_revision(state, service, live))]
     option = " --hold" if request.hold else ""
+    if request.keep_routes:
+        option += " --keep-routes"
     choices += [
         f"to take {service.name} back to {_describe_revision(state, service, target)}, run: "
         f"mill rollback {service.name} --to {target.number}{option}"
         for service in services
-        if (target := find_previous_revision(state, service))
+        if (target := find_previous_revision(state, service, keeps_routes=request.keep_routes))
     ]
     raise _build_refusal(state, ", ".join(names), deploy, choices)
 

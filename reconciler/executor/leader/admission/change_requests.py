@@ -50,6 +50,7 @@ class RollbackRequest(ChangeOptions, frozen=True):
     hold: bool = False
     reason: str = ""
     expected_to: int | None = None
+    keep_routes: bool = False
 
 
 class DataRollbackRequest(ChangeOptions, frozen=True):

@@ -28,6 +28,7 @@ from reconciler.language.spec import ServiceSpec, TaskSpec, Workload, encode_can
 from reconciler.plan.diff import ServiceDiff
 from reconciler.plan.first_starts import get_health_deadline_ms
 from reconciler.plan.plan_json import PlanView
+from reconciler.plan.releases.container_versions import with_rejected_containers
 from reconciler.plan.releases.history import HOTFIX_RELEASES_FORMAT
 from reconciler.plan.releases.retention import list_task_versions_to_keep, with_retained_revisions
 from reconciler.plan.resource_reservations import (
@@ -99,6 +100,13 @@ def build_admitted_deploy(planned: PlannedDeploy, state: State) -> AdmittedDeplo
             set_rollback_target_revision(change, specs[change.service], state), origin, state
         )
         for change in with_retained_revisions(plan.changes, state)
+    )
+    rejected = planned.intent.rejected_containers
+    changes = tuple(
+        with_rejected_containers(
+            state, change, specs[change.service], origin, rejected.get(change.service, ())
+        )
+        for change in changes
     )
     # Images are built first, sequentially in the worst case.
     budget_ms = (

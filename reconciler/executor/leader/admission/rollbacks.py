@@ -16,6 +16,7 @@ from reconciler.executor.leader.admission.change_requests import (
     RollbackRequest,
     SourceRollbackRequest,
 )
+from reconciler.executor.leader.admission.rollback_route_advice import advise_on_kept_routes
 from reconciler.executor.leader.admission.source_protection import (
     can_restore_hotfixes,
     keep_running_secrets,
@@ -33,6 +34,8 @@ from reconciler.plan.declared_secrets import (
     with_declared_secret_versions,
 )
 from reconciler.plan.diff import DesiredService, latest_secret_versions
+from reconciler.plan.kept_routes import describe_kept_rules, with_routes_of
+from reconciler.plan.releases.container_versions import list_containers_after
 from reconciler.plan.releases.history import RELEASES_FORMAT, find_release_history
 from reconciler.plan.releases.release_advice import advise_release
 from reconciler.plan.releases.rollback_targets import (
@@ -68,7 +71,10 @@ def read_service_rollback(request: RollbackRequest, state: State) -> DeployInten
     expected_to = request.expected_to
     hold = request.hold
     if expected_to is not None:
-        target, _ = find_service_rollback_target(state, require_live_service(state, name)[0], to)
+        service, _, _ = require_live_service(state, name)
+        target, _ = find_service_rollback_target(
+            state, service, to, keeps_routes=request.keep_routes
+        )
         if target.number != expected_to:
             raise Conflict(
                 f"cannot roll back {name} to revision {expected_to}: the service has changed, "
@@ -82,7 +88,7 @@ def read_service_rollback(request: RollbackRequest, state: State) -> DeployInten
             hint="for a commit, run: mill git rollback SOURCE --to COMMIT",
         )
     desired_services, subjects, targets, undone = zip(
-        *(_rollback_desired_state(state, service_name, to) for service_name in names),
+        *(_rollback_desired_state(state, service_name, request) for service_name in names),
         strict=True,
     )
     origin = replace(
@@ -111,6 +117,17 @@ def read_service_rollback(request: RollbackRequest, state: State) -> DeployInten
         f"this rollback; use --hold to prevent that"
         for source in sources
     ]
+    targets_by_name = dict(zip(names, targets, strict=True))
+    rejected = {}
+    if request.keep_routes:
+        for service_name, target in targets_by_name.items():
+            service, _, running = require_live_service(state, service_name)
+            rejected[service_name] = list_containers_after(state, service, target)
+            notes += describe_kept_rules(state.spec_of_revision(target), running, target.number)
+        if undoes_commit:
+            notes += (_advise_on_revert(state, source, hold=hold) for source in sources)
+    else:
+        notes += advise_on_kept_routes(state, targets_by_name, hold=hold)
     intent = DeployIntent(
         origin,
         services=desired_services,
@@ -121,6 +138,7 @@ def read_service_rollback(request: RollbackRequest, state: State) -> DeployInten
             *notes,
         ),
         undone=passed,
+        rejected_containers=rejected,
         error_if_unchanged=Conflict(
             f"nothing to roll back: {name} already runs the version of that revision",
             hint=f"choose another one with --to; list them with: mill services {name}",
@@ -134,6 +152,14 @@ def read_service_rollback(request: RollbackRequest, state: State) -> DeployInten
         if (secrets := _list_newer_secrets(state, desired, target))
     )
     return replace(intent, warnings=(*newer, *intent.warnings))
+
+
+def _advise_on_revert(state: State, source: str, *, hold: bool) -> str:
+    condition = "once the hold ends, " if hold or state.sources[source].hold else ""
+    return (
+        f"{condition}the next new domain brings the bad release back, because source {source} "
+        "still has its commit; undo that commit with git revert, and push"
+    )
 
 
 def _list_newer_secrets(state: State, desired: DesiredService, target: Revision) -> list[str]:
@@ -190,6 +216,12 @@ def read_source_rollback(request: SourceRollbackRequest, state: State) -> Deploy
     secrets = plan_secret_rollback(state, name, () if keeps_secrets else release.secrets)
     restored_state = state_with_secret_changes(state, secrets.changes)
     origin = replace(request.origin, subject=f"{name} back to {target}")
+    rerouted = {
+        service: revision
+        for service, revision in rollback_plan.revisions.items()
+        if (running := state.live_spec(service))
+        and running.routes != state.spec_of_revision(revision).routes
+    }
     intent = DeployIntent(
         origin,
         services=with_declared_secret_versions(
@@ -226,6 +258,7 @@ def read_source_rollback(request: SourceRollbackRequest, state: State) -> Deploy
             f"rolling {name} back to {target}",
             *skipped,
             *rollback_plan.warnings,
+            *advise_on_kept_routes(state, rerouted, hold=True),
             *advise_on_data(state, rollback_plan.desired_services),
             format_hold_notice(name, advises_revert=not (only_undoes_hotfix or release.base)),
         ),
@@ -265,7 +298,7 @@ def _check_pinned_secrets_exist(
 
 
 def _rollback_desired_state(
-    state: State, name: str, to: int | None
+    state: State, name: str, request: RollbackRequest
 ) -> tuple[DesiredService, str, Revision, list[Deploy]]:
     """Return an earlier revision to deploy, a description of the step, its record, and the
     deploys that it goes back past.
@@ -274,7 +307,16 @@ def _rollback_desired_state(
     secrets are the only difference.
     """
     service, live, running = require_live_service(state, name)
-    target, spec = find_service_rollback_target(state, service, to)
+    target, spec = find_service_rollback_target(
+        state, service, request.to, keeps_routes=request.keep_routes
+    )
+    if request.keep_routes:
+        spec = with_routes_of(spec, running)
+        if spec.routes and spec.port is None:
+            raise Conflict(
+                f"cannot keep the routes of {name}: revision {target.number} has no port",
+                hint=f"to go back without them, run: mill rollback {name} --to {target.number}",
+            )
     only_secrets_differ = is_same_version(spec, target.digest, running, live.digest)
     _check_pinned_secrets_exist(name, target, state, versions=only_secrets_differ)
     pins = (
@@ -285,6 +327,8 @@ def _rollback_desired_state(
     subject = describe_rollback(state, live, target)
     if release := find_release_of_revision(state, service, target):
         subject = f"back to {describe_commit(release.deploy.origin)}, {subject}"
+    if request.keep_routes:
+        subject += ", keeping the routes"
     undone = list_deploys_after(state, service.owner, target.deploy, {name})
     return DesiredService(spec, target.digest, secrets=pins), subject, target, undone
 

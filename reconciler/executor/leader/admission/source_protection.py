@@ -24,6 +24,7 @@ from reconciler.fsm.state_records import (
     ServiceChange,
     Source,
 )
+from reconciler.language.spec import ServiceSpec
 from reconciler.plan.deploy_plan import DeployPlan
 from reconciler.plan.diff import ServiceDiff, latest_secret_versions
 from reconciler.plan.plan_json import PlanView
@@ -151,7 +152,12 @@ def _check_rollback(state: State, planned: PlannedDeploy, protected: Collection[
         if diff.owner not in protected or diff.action not in ("create", "update"):
             continue
         service = state.services.get(diff.service)
-        if service and service.live and (problem := _find_rollback_problem(state, service, diff)):
+        keeps_routes = diff.service in planned.intent.rejected_containers
+        if (
+            service
+            and service.live
+            and (problem := _find_rollback_problem(state, service, diff, keeps_routes=keeps_routes))
+        ):
             raise SourceProtectedError(
                 f"return {service.name} to {problem}",
                 service.owner,
@@ -225,19 +231,34 @@ def keep_running_secrets(state: State, rollback: DeployIntent) -> DeployIntent:
     return replace(rollback, services=services)
 
 
-def _find_rollback_problem(state: State, service: Service, change: ServiceDiff) -> str:
+def _find_rollback_problem(
+    state: State, service: Service, change: ServiceDiff, *, keeps_routes: bool
+) -> str:
     """Describe the target of a service's rollback if it needs an admin, or return ""."""
     spec = change.spec
     assert spec is not None
 
+    # Kept routes were live already, so only the rest must come from a good release.
+    has_kept_routes = keeps_routes or any(
+        state.spec_of_revision(revision).routes == spec.routes
+        for revision in list_good_revisions(state, service)
+        if _is_rollback_past_rejected_containers(state, service, revision)
+    )
+
+    def find_spec(revision: Revision) -> ServiceSpec:
+        own = state.spec_of_revision(revision)
+        return replace(own, routes=spec.routes) if has_kept_routes else own
+
     def is_version(revision: Revision) -> bool:
-        return is_same_version(
-            spec, change.digest, state.spec_of_revision(revision), revision.digest
-        )
+        return is_same_version(spec, change.digest, find_spec(revision), revision.digest)
 
     def is_target(revision: Revision) -> bool:
         # Settings that make no new version, such as a backup's location, need the gates too.
-        other = replace(state.spec_of_revision(revision), replicas=spec.replicas)
+        other = replace(
+            find_spec(revision),
+            replicas=spec.replicas,
+            restored_probe_host=spec.restored_probe_host,
+        )
         return is_version(revision) and without_build_inputs(other) == without_build_inputs(spec)
 
     def was_authorized(revision: Revision) -> bool:
@@ -257,6 +278,16 @@ def _find_rollback_problem(state: State, service: Service, change: ServiceDiff) 
     if not any(map(was_authorized, filter(is_target, service.revisions))):
         return "a version that is not from a good release"
     return ""
+
+
+def _is_rollback_past_rejected_containers(
+    state: State, service: Service, revision: Revision
+) -> bool:
+    deploy = state.deploys.get(revision.deploy)
+    if deploy is None or deploy.origin.kind != "rollback":
+        return False
+    change = deploy.find_service_change(service.name)
+    return change is not None and bool(change.rejected_containers)
 
 
 def _list_bypass_warnings(state: State, origin: DeployTrigger, view: PlanView) -> tuple[str, ...]:

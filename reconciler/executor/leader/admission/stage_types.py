@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -23,6 +23,7 @@ from reconciler.fsm.state_records import (
     DeployTrigger,
     HotfixRecord,
     MissingHotfix,
+    RejectedContainers,
     ReleaseInputs,
     SourceDeployHold,
     StackRecord,
@@ -86,7 +87,8 @@ class DeployIntent(msgspec.Struct, frozen=True):
 
     A request has either a `manifest`, or `services` and `tasks` whose images are known. With
     `error_if_unchanged`, a deploy that changes nothing fails. The plan adds to `hold.services`.
-    `undone` are the deploys that a rollback goes back past.
+    `undone` are the deploys that a rollback goes back past. `rejected_containers` has an entry for
+    each service whose rollback keeps its routes.
     """
 
     origin: DeployTrigger
@@ -100,6 +102,7 @@ class DeployIntent(msgspec.Struct, frozen=True):
     undone: Sequence[Deploy] = ()
     warnings: tuple[str, ...] = ()
     data_rollback: DataRollback | None = None
+    rejected_containers: Mapping[str, Sequence[RejectedContainers]] = {}
 
     @property
     def specs(self) -> list[ServiceSpec | TaskSpec]:

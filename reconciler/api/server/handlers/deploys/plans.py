@@ -301,10 +301,13 @@ async def plan_service_rollback(
             origin,
             also=call.also,
             hold=call.hold,
+            keep_routes=call.keep_routes,
             strategy=STRATEGIES.get(call.strategy),
         ),
     )
-    target, _ = find_service_rollback_target(state, state.services[call.name], call.to)
+    target, _ = find_service_rollback_target(
+        state, state.services[call.name], call.to, keeps_routes=call.keep_routes
+    )
     return ServiceRollbackPlanResponse(
         index=state.index,
         stale=responses.stale_read_response_field(ctx),

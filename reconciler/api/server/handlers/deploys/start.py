@@ -110,6 +110,7 @@ async def rollback_services(ctx: RequestContext, call: calls.RollbackServices) -
         hold=bool(body.hold),
         reason=reason,
         expected_to=None if body.expected_to is UNSET else body.expected_to,
+        keep_routes=bool(body.keep_routes),
     )
     return await _start_change(ctx, call, request)
 

@@ -1,0 +1,40 @@
+"""Advise `--keep-routes` if a plain rollback changes no container, or removes a host. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Revision
+from reconciler.plan.kept_routes import MAX_LISTED_ROUTES
+from reconciler.plan.releases.container_versions import has_same_containers
+from reconciler.plan.releases.hotfixes import join_with_limit
+from reconciler.plan.releases.rollback_targets import find_previous_revision
+
+
+def advise_on_kept_routes(
+    state: State, targets: Mapping[str, Revision], *, hold: bool
+) -> Iterator[str]:
+    """Yield a warning for each service whose rollback to its target has one of these effects."""
+    specs = map(state.spec_of_revision, targets.values())
+    remaining_hosts = {route.host for spec in specs for route in spec.routes}
+    for name, target in targets.items():
+        live = state.live_revision(name)
+        assert live is not None, "only a live service has a target"
+        keeps_containers = has_same_containers(state, live, target)
+        effects = ["changes no container"] if keeps_containers else []
+        hosts = {route.host for route in state.spec_of_revision(live).routes}
+        if removed := sorted(hosts - remaining_hosts):
+            effects.append(f"removes its routes for {join_with_limit(removed, MAX_LISTED_ROUTES)}")
+        if not effects:
+            continue
+        default = find_previous_revision(state, state.services[name], keeps_routes=True)
+        command = f"mill rollback {name} --keep-routes"
+        if not keeps_containers and target != default:
+            command += f" --to {target.number}"
+        if hold:
+            command += " --hold"
+        advice = f"to roll back only its containers, run instead: {command}"
+        if keeps_containers and default is None:
+            advice = "no good revision has other containers, which --keep-routes would need"
+        yield f"this rollback of {name} {' and '.join(effects)}; {advice}"
