@@ -7,9 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from reconciler.alarms.task_rules import evaluate_task_alarms
 from reconciler.executor.agent.container_runtime_interface import ContainerStartError
 from reconciler.executor.leader.tasks.controller import scheduled_run_id
-from reconciler.fsm.commands import SetTaskSchedulePause
+from reconciler.fsm.commands import LabelNode, SetTaskSchedulePause
 from reconciler.fsm.state_records import Task
 from tests.executor.world import ExecutorCluster, task, virtual_time_world
 
@@ -157,3 +158,27 @@ async def test_long_overdue_runs_are_reported_as_missed(tmp_path: Path) -> None:
         after = await _wait_for_task(w, "report", lambda t: t.missed)
         assert (after.missed, after.last_due_ms) == (3, due + 4 * HOUR_MS)
         assert not w.ledger.state.runs
+
+
+@pytest.mark.parametrize(
+    ("schedule", "minutes", "missed"),
+    [("0 * * * *", 61, 1), ("*/10 * * * *", 61, 6), ("*/10 * * * *", 58, 0)],
+)
+async def test_frequent_task_without_a_node_is_reported_and_its_newest_time_still_starts(
+    tmp_path: Path, schedule: str, minutes: int, missed: int
+) -> None:
+    async with virtual_time_world(tmp_path) as w:
+        await w.ledger.propose_command(LabelNode("node-1", "office"))
+        due = (await _deploy_scheduled_task(w, schedule=schedule, nodes=("office",))).next_due_ms
+        await w.ledger.propose_command(LabelNode("node-1", "office", off=True))
+        _set_clocks(w, due + minutes * 60_000)
+        w.clock.step_ms = w.nodes["node-1"].clock.step_ms  # the log's time
+        await asyncio.sleep(20)  # virtual time
+        assert w.ledger.state.tasks["report"].missed == missed
+        alarms = evaluate_task_alarms(w.ledger.state)
+        assert ["office" in alarm.summary for alarm in alarms] == [True] * bool(missed)
+
+        await w.ledger.propose_command(LabelNode("node-1", "office"))
+        state = await w.until(lambda s: any(run.has_succeeded for run in s.runs.values()))
+        assert [run.due_ms for run in state.runs.values()] == [due + minutes // 10 * 600_000]
+        assert not list(evaluate_task_alarms(state))

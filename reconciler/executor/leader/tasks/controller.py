@@ -521,6 +521,7 @@ class TaskScheduleController(msgspec.Struct):
         node = choose_node_for_run(state, self.agents, spec, task.digest)
         if not isinstance(node, str):
             self._blocked_reasons[task.name] = node.text
+            await self._record_overtaken_times(task, spec, newest, now_ms, node.text)
             return
         await self.ledger.propose_command(
             c.StartRun(
@@ -536,6 +537,18 @@ class TaskScheduleController(msgspec.Struct):
                 missed=count_due_times(spec.schedule, spec.timezone, task.last_due_ms, newest),
             )
         )
+
+    async def _record_overtaken_times(
+        self, task: Task, spec: TaskSpec, newest: int, now_ms: int, reason: str
+    ) -> None:
+        """Record the due times before `newest` as missed, once the oldest has waited too long.
+
+        The newest time of a frequent task is never older than `start_within`. It stays due.
+        """
+        oldest = next_due_time_ms(spec.schedule, spec.timezone, task.last_due_ms)
+        if now_ms - oldest > spec.start_within_ms:
+            last = latest_due_time_ms(spec.schedule, spec.timezone, task.last_due_ms, newest - 1)
+            await self._record_missed(task, spec, last, last, reason)
 
     async def _record_missed(
         self, task: Task, spec: TaskSpec, newest: int, now_ms: int, reason: str
