@@ -21,6 +21,7 @@ from reconciler.language.spec import ServiceSpec, TaskSpec
 from reconciler.plan.backups import find_backup_policy, missing_image_hints
 from reconciler.plan.capacity import find_node_for_replica_or_none, find_node_for_task_run
 from reconciler.plan.deploy_plan import group_by_dependency_level
+from reconciler.plan.maintenance import format_maintenance_warning, list_maintenance_modes
 from reconciler.plan.restart_policy import CRASH_LOOP_STARTS, USUAL_DEADLINE_MS
 from reconciler.plan.restore_warnings import (
     find_migrations_newer_than,
@@ -28,6 +29,7 @@ from reconciler.plan.restore_warnings import (
     warn_about_secrets_newer_than_backup,
 )
 from reconciler.plan.restored_passwords import find_outdated_passwords, list_kept_secrets
+from reconciler.plan.unprotected_volumes import mounts_by_volume
 from reconciler.plan.volume_recovery import VolumeOutcome, list_volume_outcomes
 from reconciler.plan.volumes import start_blocked_reason
 
@@ -158,6 +160,29 @@ def list_data_mismatches(state: State) -> Iterator[str]:
                 *warn_about_secrets_newer_than_backup(state, name, outcome.snapshot, kept),
             ):
                 yield f"volume {name}: {warning}"
+
+
+def list_volumes_started_empty(state: State) -> Iterator[str]:
+    """Yield a step for each volume of the original that has no item, because it had no backup and
+    none was expected.
+    """
+    for name in sorted(mounts_by_volume(state)):
+        record = state.volumes.get(name)
+        is_inherited = bool(state.backups.get(name, VolumeBackups()).previous_lineages)
+        if is_inherited and (record is None or record.recovery is None):
+            yield (
+                f"volume {name} had no backup, and started empty; if it had data that you need, "
+                "copy the files with: mill cp"
+            )
+
+
+def list_remaining_pauses(state: State) -> Iterator[str]:
+    """Yield a step for each paused task, and each service in maintenance mode."""
+    for name, task in sorted(state.tasks.items()):
+        if task.pause is not None:
+            yield f"task {name} is paused; to resume it: mill tasks {name} --resume"
+    for name, mode in list_maintenance_modes(state):
+        yield format_maintenance_warning(name, mode)
 
 
 def _assess_task(

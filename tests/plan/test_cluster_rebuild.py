@@ -10,8 +10,15 @@ from reconciler.errors import Conflict
 from reconciler.executor.leader.cluster_rebuild import RebuildController
 from reconciler.fsm import commands as c
 from reconciler.fsm.cluster_restore import ClusterRestore
+from reconciler.fsm.state_records import SchedulePause, Task
 from reconciler.language.spec import ServiceSpec, VolumeBackupSpec
-from reconciler.plan.cluster_rebuild import assess_rebuild, is_complete, is_recovered
+from reconciler.plan.cluster_rebuild import (
+    assess_rebuild,
+    is_complete,
+    is_recovered,
+    list_remaining_pauses,
+    list_volumes_started_empty,
+)
 from reconciler.util.containment import FailureTracker
 from tests.plan.cluster import GIB, PlanningCluster, make_service
 from tests.plan.rebuild_steps import start, statuses
@@ -127,3 +134,23 @@ def test_long_deadline_keeps_the_cluster_paused_only_for_a_start_that_may_succee
         c.SetAllocStatus(alloc="db", status="starting", was="running", restarts=5, failed_starts=5)
     )
     assert statuses(cluster, 180_000)["service db"] == "failed"
+
+
+def test_report_names_a_volume_that_needs_no_backup_and_started_empty() -> None:
+    cache = database("cache", volumes=(volume("cache", needs_backup=False),))
+    cluster = rebuild(database("db"), cache)
+    begin_restore(cluster, "cache")
+    cluster.submit(c.EndBackupJob(volume="cache", job="r", error="none", no_backup=True))
+    (step,) = list_volumes_started_empty(cluster.state)
+    assert step.startswith("volume cache had no backup, and started empty")
+    assert not list(list_volumes_started_empty(running(cache).state))
+
+
+def test_report_names_paused_tasks_and_maintenance_mode() -> None:
+    cluster = rebuild(make_service("web"), make_service("api"))
+    cluster.submit(c.SetMaintenanceMode("web", True, "ada"))
+    task = Task(name="mail", spec_hash="", digest="", revision=1)
+    tasks = {"mail": task, "bills": replace(task, name="bills", pause=SchedulePause("ada", 1, ""))}
+    steps = list_remaining_pauses(replace(cluster.state, tasks=tasks))
+    commands = [step.rpartition(": ")[2] for step in steps]
+    assert commands == ["mill tasks bills --resume", "mill maintenance off web"]

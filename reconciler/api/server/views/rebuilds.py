@@ -18,6 +18,8 @@ from reconciler.plan.cluster_rebuild import (
     assess_rebuild,
     is_complete,
     list_data_mismatches,
+    list_remaining_pauses,
+    list_volumes_started_empty,
 )
 from reconciler.plan.public_hosts import list_public_hosts
 
@@ -77,6 +79,7 @@ def _list_manual_steps(state: State, items: list[RebuildItem]) -> Iterator[str]:
                 "restored, deploy a corrected version: that deploy restores it"
             )
     yield from list_data_mismatches(state)
+    yield from list_volumes_started_empty(state)
     if state.drill or state.restore is None:
         return
     yield (
@@ -95,6 +98,7 @@ def _list_manual_steps(state: State, items: list[RebuildItem]) -> Iterator[str]:
             yield (
                 f"source {name} is suspended{why}; to deploy from it again: mill git resume {name}"
             )
+    yield from list_remaining_pauses(state)
     if state.absent_nodes:
         yield (
             f"replace {', '.join(state.absent_nodes)}: mill token create --join; a machine that "
