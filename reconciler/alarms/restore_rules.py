@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from reconciler.alarms.alarm import Alarm, make_alarm
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import CLUSTER_BACKUP_KEY, VolumeBackups
+from reconciler.fsm.state_records import CLUSTER_BACKUP_KEY, RivalCluster, VolumeBackups
 from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.util.clock import format_rfc3339
 
@@ -23,11 +23,7 @@ def evaluate_rival_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
         # A replacement may now use another store, so also count from when it was first noticed.
         seen_ms = max(rival.backup_ms, rival.since_ms if rival.is_replacement else 0)
         if now_ms - seen_ms < RIVAL_ALARM_DURATION_MS:
-            headline = (
-                f"cluster {rival.name} was rebuilt from this cluster's backup, to replace it"
-                if rival.is_replacement
-                else f"cluster {rival.name}, which this cluster replaces, is running again"
-            )
+            headline = _describe_rival(rival)
             yield make_alarm(
                 AlarmKind.RESTORE,
                 rival.name,
@@ -39,6 +35,14 @@ def evaluate_rival_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
                 f"{format_rfc3339(rival.backup_ms)[:19]}Z",
                 headline=headline,
             )
+
+
+def _describe_rival(rival: RivalCluster) -> str:
+    if rival.is_disk_copy:
+        return f"cluster {rival.name} runs on another copy of this cluster's disk"
+    if rival.is_replacement:
+        return f"cluster {rival.name} was rebuilt from this cluster's backup, to replace it"
+    return f"cluster {rival.name}, which this cluster replaces, is running again"
 
 
 def evaluate_restore_alarms(state: State) -> Iterator[Alarm]:

@@ -111,6 +111,8 @@ def record_rival_clusters(state: State, command: c.RecordRivalClusters) -> State
     backups = state.backups.get(CLUSTER_BACKUP_KEY, VolumeBackups())
     since_ms = {rival.name: rival.since_ms for rival in backups.rivals}
     rivals = (replace(r, since_ms=since_ms.get(r.name, state.time_ms)) for r in command.rivals)
+    writer = tuple(sorted({*state.backup_writer, *command.address_changes}))
+    state = replace(state, backup_writer=writer)
     return _put_backups(state, CLUSTER_BACKUP_KEY, replace(backups, rivals=tuple(rivals)))
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import socket
+import time
 from pathlib import Path
 
 import msgspec
@@ -49,22 +50,27 @@ async def change_address(
     """Store the node's new address, and return its configuration. Raises MillError.
 
     The leader must know first: a node that the cluster lists at another address takes itself for
-    removed. A node that is the only voter records its address when it leads again.
+    removed. A node that is the only voter records its address when it leads again. It may be a copy
+    of a machine that still runs, so it becomes a new writer of backups.
     """
     if host == config.local_peer.host:
         return config
     peers = list_known_peers(config)
     is_only_voter = read_stored_voters(Path(config.data) / "log") == (config.name,)
+    changes = config.address_changes
     if peers and not (is_only_voter or is_recovering):
         await _tell_leader(config, peers, host)
+    else:
+        changes += (f"{host}-{round(time.time() * 1000)}",)
+        log.warning("node_may_be_a_copy", node=config.name, old=config.local_peer.host)
     moved = tuple(
         replace(peer, host=host) if peer.name == config.name else peer for peer in config.peers
     )
     # The stored configuration, unlike `config`, has none of this start's options.
-    stored = replace(installation.load_config(), peers=moved)
+    stored = replace(installation.load_config(), peers=moved, address_changes=changes)
     write_private_file(installation.config_path, msgspec.json.encode(stored))
     log.warning("address_changed", node=config.name, old=config.local_peer.host, new=host)
-    return replace(config, peers=moved)
+    return replace(config, peers=moved, address_changes=changes)
 
 
 async def _tell_leader(config: NodeConfig, peers: list[SavedNodeAddress], host: str) -> None:

@@ -78,6 +78,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     `trusted_proxies`: the networks whose forwarded client addresses the ingress trusts.
     `proxy_protocol_from`: the networks whose PROXY header the ingress accepts.
     `prefix`: the range of the cluster's networks; "" for the default.
+    `address_changes`: this node's part of `State.backup_writer`. It stays here, because an older
+    version drops it from the state.
 
     The first leader writes the cluster's id and the SHA-256 of its first token to the log.
     """
@@ -107,6 +109,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True):
     dns_upstreams: tuple[str, ...] = ()
     trusted_proxies: tuple[str, ...] = ()
     proxy_protocol_from: tuple[str, ...] = ()
+    address_changes: tuple[str, ...] = ()
 
     @property
     def local_peer(self) -> PeerConfig:

@@ -111,6 +111,12 @@ LOG_MESSAGES = {
     "no_way_outside": (
         "cannot start slirp4netns, so containers have no outbound network access; retrying"
     ),
+    "node_may_be_a_copy": (
+        "if this machine is a copy and its original still runs, both run the same services and "
+        "scheduled tasks, deploy commits, send notifications and write to the backup store; to "
+        "test backups safely, turn the copy off and run a drill on an empty machine: "
+        "mill init --restore LOCATION --drill"
+    ),
     "nodes_not_kept": "cannot save the addresses of the other nodes",
     "not_all_moved": (
         "the node is shutting down before all its allocations have moved to other nodes"

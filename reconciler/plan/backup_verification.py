@@ -18,7 +18,7 @@ from reconciler.fsm.state_records import (
     VolumeBackups,
     persistent_volumes,
 )
-from reconciler.language.spec import VERIFY_MONTHLY_MS, VERIFY_NEVER_MS, VolumeBackupSpec
+from reconciler.language.spec import VERIFY_MONTHLY_MS, VERIFY_NEVER_MS
 from reconciler.plan.backup_retention import find_surplus_backups
 from reconciler.plan.backups import find_backup_policy
 from reconciler.plan.migrations_and_dumps import find_migrated_volumes
@@ -137,7 +137,9 @@ def find_backup_kept_beyond_limit(state: State, volume: str) -> str:
     if not (spared := find_backup_to_spare(state, volume)):
         return ""
     policy = find_backup_policy(state, volume)
-    settings = policy.backup if policy else VolumeBackupSpec()
+    if policy is None:
+        return ""
+    settings = policy.backup
     surplus = find_surplus_backups(
         state.backups[volume].snapshots,
         settings.keep,

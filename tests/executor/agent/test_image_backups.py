@@ -61,7 +61,11 @@ class ImageBackupHarness:
         )
 
     async def back_up(
-        self, *digests: str, needed: tuple[str, ...] = (), clock_offset_ms: int = 0
+        self,
+        *digests: str,
+        needed: tuple[str, ...] = (),
+        clock_offset_ms: int = 0,
+        writer: tuple[str, ...] = (),
     ) -> BackupJobReport:
         request = ImageBackupRequest(
             term=1,
@@ -70,6 +74,7 @@ class ImageBackupHarness:
             images=digests,
             cluster=self.repository_config("cluster"),
             wanted=needed or digests,
+            writer=writer,
         )
         return await self.backups_for("node-1").back_up(
             request,
@@ -153,6 +158,8 @@ async def test_image_is_kept_while_cluster_backup_needs_it(harness: ImageBackupH
     both = (first.digest, second.digest)
     assert len((await harness.back_up(needed=("sha256:other",))).snapshots or ()) == 0
     assert len((await harness.back_up(needed=both)).snapshots or ()) == 2, "they were young"
+    await harness.back_up(clock_offset_ms=TWO_DAYS_MS, writer=("10.0.0.2-1",))
+    assert len((await harness.back_up(needed=both)).snapshots or ()) == 2, "a copy prunes none"
     await harness.back_up(needed=("sha256:other",), clock_offset_ms=TWO_DAYS_MS)
     remaining = await harness.back_up(needed=both)
     assert [snapshot.id for snapshot in remaining.snapshots or ()] == [first.digest]

@@ -148,7 +148,10 @@ def _is_same_rebuild(state: State, request: RebuildRequest) -> bool:
         and restore.is_rebuild
         and state.drill == request.drill
         and state.store is not None
-        and (not request.cluster or restore.lineage.startswith(request.cluster))
+        and (
+            restore.lineage.startswith(request.cluster)
+            or request.cluster.removeprefix(f"{restore.cluster}-") in state.backup_writer
+        )
         and restore.snapshot.startswith(request.at.strip().lower()[: len(restore.snapshot)])
     )
 

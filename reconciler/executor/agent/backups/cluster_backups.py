@@ -15,7 +15,7 @@ from datetime import UTC, datetime
 import structlog
 
 from reconciler.errors import Conflict, NotFound
-from reconciler.executor.agent.backups import restic
+from reconciler.executor.agent.backups import restic, writers
 from reconciler.executor.agent.backups.image_backups import snapshot_tags_for_images
 from reconciler.executor.agent.backups.restic import (
     COMPLETE_TAG,
@@ -67,7 +67,8 @@ async def back_up_cluster(
 
     lineage_tag = snapshot_lineage_tag(request.line)
     tags: tuple[str, ...] = (COMPLETE_TAG, request.job, lineage_tag, DUMP_TAG, _digest_tag([data]))
-    tags += snapshot_tags_for_images(request.images)
+    writer = frozenset(request.writer)
+    tags += (writers.writer_tag(writer), *snapshot_tags_for_images(request.images))
     if request.replaces:
         tags += (f"{REPLACES_TAG_PREFIX}{request.replaced_ms}@{request.replaces}",)
     try:
@@ -80,22 +81,51 @@ async def back_up_cluster(
         if request.is_first
         else await restic.list_snapshots(repository)
     )
-    own = [item for item in listed if lineage_tag in item.tags]
+    history = writers.select_writer_history(
+        (item for item in listed if lineage_tag in item.tags), writer
+    )
+    own = [item for item in history if writers.get_writer(item) == writer]
     expired = find_expired_cluster_backups(own, summary.snapshot_id)
     try:
         await restic.delete_snapshots(repository, expired)
-        own = [snapshot for snapshot in own if snapshot.id not in expired]
+        history = [snapshot for snapshot in history if snapshot.id not in expired]
     except restic.BackupStoreError as error:  # the backup itself has succeeded
         log.warning("not_forgotten", count=len(expired), reason=error.what)
     return BackupJobReport(
         done=True,
         snapshot=summary.snapshot_id,
-        snapshots=to_snapshot_records(own, {summary.snapshot_id: len(data)}),
-        rivals=find_rival_clusters(listed, request.line),
+        snapshots=to_snapshot_records(history, {summary.snapshot_id: len(data)}),
+        rivals=find_rival_clusters(listed, request.line, writer),
     )
 
 
-def find_rival_clusters(snapshots: Sequence[ResticSnapshot], line: str) -> tuple[RivalCluster, ...]:
+def find_rival_clusters(
+    snapshots: Sequence[ResticSnapshot], line: str, writer: writers.Writer = writers.FIRST_WRITER
+) -> tuple[RivalCluster, ...]:
+    """Return the clusters that may run the same workloads as `writer` of the cluster `line`."""
+    last_ms = writers.find_last_backup_times(
+        filter(writers.has_writer_tag, _filter_lineage(snapshots, line))
+    )
+    disk_copies = (
+        RivalCluster(
+            name=writers.format_writer_name(get_cluster_name(line), other),
+            is_replacement=other > writer,
+            backup_ms=at_ms,
+            is_disk_copy=True,
+        )
+        for other, at_ms in last_ms.items()
+        if other != writer and at_ms > writers.get_start_ms(writer)
+    )
+    return *_find_rebuilt_rivals(snapshots, line), *sorted(disk_copies, key=lambda item: item.name)
+
+
+def _filter_lineage(snapshots: Sequence[ResticSnapshot], lineage: str) -> list[ResticSnapshot]:
+    return [snapshot for snapshot in snapshots if get_snapshot_lineage(snapshot) == lineage]
+
+
+def _find_rebuilt_rivals(
+    snapshots: Sequence[ResticSnapshot], line: str
+) -> tuple[RivalCluster, ...]:
     """Return the clusters that took over from the cluster `line`, and those that it took over from
     but that have written a backup since. Both may be several rebuilds away.
     """
@@ -159,7 +189,7 @@ async def fetch_cluster_backup(
         newest.cancel()
         await asyncio.gather(newest, return_exceptions=True)
     lineage = get_snapshot_lineage(snapshot)
-    siblings = [item for item in snapshots if get_snapshot_lineage(item) == lineage]
+    siblings = _filter_lineage(snapshots, lineage)
     try:
         if _digest_tag(chunks) not in snapshot.tags:
             chunks = await _read_backup(repository, snapshot.id)
@@ -178,7 +208,7 @@ async def fetch_cluster_backup(
         snapshot=snapshot.short_id,
         line=lineage,
         is_latest=is_listing_complete
-        and snapshot is siblings[-1]
+        and snapshot in _find_newest_of_current_writers(siblings)
         and lineage not in _find_replaced_lineages(snapshots),
     )
 
@@ -232,6 +262,10 @@ def select_cluster_backup(
         )
     if id_prefix and not cluster:
         return _select_by_id(snapshots, id_prefix)
+    if of_writer := [
+        item for item in snapshots if writers.get_writer(item) and _name_writer(item) == cluster
+    ]:
+        return _select_by_id(of_writer, id_prefix)
     replaced = _find_replaced_lineages(snapshots)
     every = find_newest_snapshot_per_cluster(snapshots)
     offered = (
@@ -240,23 +274,47 @@ def select_cluster_backup(
         )
         or every
     )
-    listing = ", ".join(f"{name} ({_format_age(item)})" for name, item in sorted(offered.items()))
     if not cluster:
-        if len(offered) > 1:
-            raise Conflict(
-                f"the backup store has backups of {len(offered)} clusters: {listing}",
-                hint="choose one with: mill restore --store --cluster NAME, or with: mill restore "
-                "--from LOCATION --cluster NAME",
-            )
-        return next(iter(offered.values()))
+        lineage = get_snapshot_lineage(_require_one_cluster(offered))
+        current = _find_newest_of_current_writers(_filter_lineage(snapshots, lineage))
+        return _require_one_cluster({_name_writer(item): item for item in current})
     chosen = offered.get(cluster) or every.get(cluster)
     if chosen is None:
         raise NotFound(
-            f"no backup of cluster {cluster} found in the store", hint=f"choose one of: {listing}"
+            f"no backup of cluster {cluster} found in the store",
+            hint=f"choose one of: {_describe_clusters(offered)}",
         )
-    lineage = get_snapshot_lineage(chosen)
-    own = [snapshot for snapshot in snapshots if get_snapshot_lineage(snapshot) == lineage]
-    return _select_by_id(own, id_prefix) if id_prefix else chosen
+    own = _filter_lineage(snapshots, get_snapshot_lineage(chosen))
+    if id_prefix:
+        return _select_by_id(own, id_prefix)
+    original = writers.follow_writer(writers.FIRST_WRITER, writers.find_last_backup_times(own))
+    return next(item for item in reversed(own) if writers.get_writer(item) == original)
+
+
+def _find_newest_of_current_writers(snapshots: Sequence[ResticSnapshot]) -> list[ResticSnapshot]:
+    newest = {writers.get_writer(snapshot): snapshot for snapshot in snapshots}
+    current = writers.list_current_writers(writers.find_last_backup_times(snapshots))
+    return [newest[writer] for writer in current]
+
+
+def _name_writer(snapshot: ResticSnapshot) -> str:
+    cluster = get_cluster_name(get_snapshot_lineage(snapshot))
+    return writers.format_writer_name(cluster, writers.get_writer(snapshot))
+
+
+def _require_one_cluster(offered: dict[str, ResticSnapshot]) -> ResticSnapshot:
+    if len(offered) > 1:
+        raise Conflict(
+            f"the backup store has backups of {len(offered)} clusters: "
+            f"{_describe_clusters(offered)}",
+            hint="choose one with: mill restore --store --cluster NAME, or with: mill restore "
+            "--from LOCATION --cluster NAME",
+        )
+    return next(iter(offered.values()))
+
+
+def _describe_clusters(newest: dict[str, ResticSnapshot]) -> str:
+    return ", ".join(f"{name} ({_format_age(item)})" for name, item in sorted(newest.items()))
 
 
 def _select_by_id(snapshots: Sequence[ResticSnapshot], id_prefix: str) -> ResticSnapshot:

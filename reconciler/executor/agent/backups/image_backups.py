@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 import structlog
 
 from reconciler.errors import MillError
-from reconciler.executor.agent.backups import restic
+from reconciler.executor.agent.backups import restic, writers
 from reconciler.executor.agent.backups.lineage import get_snapshot_owner, owner_tags
 from reconciler.executor.agent.backups.restic import (
     COMPLETE_TAG,
@@ -139,14 +139,19 @@ class ImageBackups:
                     repository,
                     self._blobs_dir,
                     names,
-                    (COMPLETE_TAG, *snapshot_tags_for_images([digest]), *owner_tags(request.owner)),
+                    (
+                        COMPLETE_TAG,
+                        *snapshot_tags_for_images([digest]),
+                        *owner_tags(request.owner),
+                        writers.writer_tag(request.writer),
+                    ),
                 )
             except MillError as error:
                 log.warning("image_not_stored", digest=digest, reason=str(error))
                 errors.append(error.what)
         try:
             unused_ids = find_unused_image_snapshots(
-                snapshots,
+                (item for item in snapshots if writers.get_writer(item) == set(request.writer)),
                 await restic.list_snapshots(clusters),
                 request.wanted,
                 request.owner,

@@ -13,7 +13,7 @@ import secrets
 import shutil
 import threading
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from datetime import UTC, datetime
 from functools import partial
@@ -26,8 +26,8 @@ from msgspec.structs import replace
 
 from reconciler.errors import MillError, Unprocessable, printable
 from reconciler.executor.agent.alloc_supervisor import AllocSupervisor
+from reconciler.executor.agent.backups import expiry, restic, writers
 from reconciler.executor.agent.backups import lineage as backup_lineage
-from reconciler.executor.agent.backups import restic
 from reconciler.executor.agent.backups.cluster_backups import (
     back_up_cluster,
     fetch_cluster_backup,
@@ -57,7 +57,6 @@ from reconciler.executor.agent.backups.restic import (
     get_snapshot_lineage,
     select_snapshot,
     snapshot_lineage_tag,
-    to_snapshot_records,
 )
 from reconciler.executor.agent.backups.restore_room import NoRoomForRestoreError, RestoreRoomGuard
 from reconciler.executor.agent.backups.temporary_instances import BackupCheckNotRunError
@@ -92,6 +91,7 @@ MAX_FINISHED_JOBS = 100
 """How many finished jobs are remembered, so that a new leader can ask for their results."""
 MAX_JOB_WARNINGS = 200
 """They are stored in the replicated state."""
+MAX_NAMED_BACKUPS = 5
 MAX_CONCURRENT_RESTORES = 4
 """Each restic process takes about 100 MB, and a rebuild requests all volumes at once."""
 
@@ -276,7 +276,8 @@ class BackupJobRunner:
             case VolumeBackupRequest():
                 return await self._back_up_volume(request, repository, job)
             case ClusterBackupRequest(only_list=True):
-                rivals = find_rival_clusters(await restic.list_snapshots(repository), request.line)
+                snapshots = await restic.list_snapshots(repository)
+                rivals = find_rival_clusters(snapshots, request.line, frozenset(request.writer))
                 return BackupJobReport(done=True, rivals=rivals)
             case ClusterBackupRequest():
                 return await back_up_cluster(request, repository, self._export_cluster)
@@ -328,16 +329,17 @@ class BackupJobRunner:
         self, request: VolumeBackupRequest, repository: restic.ResticRepository, job: _BackupJob
     ) -> BackupJobReport:
         snapshots = await self._list_snapshots_or_init(repository, must_exist=request.known)
+        history = await self._select_history(request, snapshots)
         snapshot_id = next(
-            (snapshot.short_id for snapshot in snapshots if request.job in snapshot.tags), ""
+            (snapshot.short_id for snapshot in history if request.job in snapshot.tags), ""
         )
-        own = backup_lineage.find_newest_of_lineages(snapshots, [request.line])
+        own = backup_lineage.find_newest_of_lineages(history, [request.line])
         if request.only_if_first and own is not None:
             snapshot_id = own.short_id
             repository = dataclasses.replace(repository, keeps_all=True)
         sizes = {}
         if not snapshot_id:
-            earlier = backup_lineage.find_newest_of_other_clusters(snapshots, request.owner)
+            earlier = backup_lineage.find_newest_of_other_clusters(history, request.owner)
             if earlier is not None and own is None and not request.anew:
                 raise Unprocessable(
                     "this volume was created empty, but the backup store has backups of an earlier "
@@ -361,47 +363,71 @@ class BackupJobRunner:
             )
             snapshot_id = summary.snapshot_id
             sizes[snapshot_id] = summary.total_bytes_processed
-            snapshots = [
-                *snapshots,
-                restic.ResticSnapshot(snapshot_id, snapshot_id, started_at, tags),
-            ]
-        lineage = request.line if request.owner else ""
+            snapshots.append(restic.ResticSnapshot(snapshot_id, snapshot_id, started_at, tags))
+            history.append(snapshots[-1])
+        build_records = partial(
+            backup_lineage.build_volume_backup_records,
+            history=history,
+            lineage=request.line if request.owner else "",
+            sizes=sizes,
+        )
         job.stored = BackupJobReport(
-            done=True,
-            snapshot=snapshot_id,
-            snapshots=to_snapshot_records(snapshots, sizes, lineage),
+            done=True, snapshot=snapshot_id, snapshots=build_records(snapshots)
         )
-        unpinned = [item for item in snapshots if not item.id.startswith(request.pinned)]
-        expired_ids = backup_lineage.find_expired_snapshots(
-            snapshots,
-            request.line,
-            request.keep,
-            request.spared,
-            keep_daily=request.keep_daily,
-            pinned=request.pinned,
-        )
-        expired_ids |= await self._find_expired_lineages(request, unpinned)
-        snapshots = await self._prune_snapshots(repository, snapshots, expired_ids)
-        job.stored = replace(job.stored, snapshots=to_snapshot_records(snapshots, sizes, lineage))
+        if not repository.keeps_all:
+            expired_ids = expiry.find_own_surplus(request, history)
+            expired_ids |= await self._find_expired_inheritance(request, history)
+            snapshots = await self._prune_snapshots(repository, snapshots, expired_ids)
+            job.stored = replace(job.stored, snapshots=build_records(snapshots))
         return job.stored
 
-    async def _find_expired_lineages(
-        self, request: VolumeBackupRequest, snapshots: list[restic.ResticSnapshot]
+    async def _select_history(
+        self,
+        request: VolumeBackupRequest | VolumeRestoreRequest,
+        snapshots: list[restic.ResticSnapshot],
+    ) -> list[restic.ResticSnapshot]:
+        """Return the snapshots without those of clusters that run on a copied disk."""
+        writer = frozenset(request.writer)
+        cluster_backups: list[restic.ResticSnapshot] = []
+        # Only its cluster backups show whether another cluster has moved, or was copied.
+        if request.cluster and any(
+            backup_lineage.get_snapshot_owner(item) != request.owner
+            and not writers.get_writer(item) <= writer
+            for item in snapshots
+        ):
+            try:
+                cluster_backups = await self._list_cluster_backups(request.cluster)
+            except restic.BackupStoreError:
+                if isinstance(request, VolumeRestoreRequest) and not request.snapshot:
+                    raise
+        return backup_lineage.exclude_snapshots_of_disk_copies(
+            snapshots, cluster_backups, request.owner, writer
+        )
+
+    async def _list_cluster_backups(
+        self, config: ResticRepositoryConfig
+    ) -> list[restic.ResticSnapshot]:
+        repository = await self._open_repository(replace(config, read_only=True))
+        return await restic.list_snapshots(repository)
+
+    async def _find_expired_inheritance(
+        self, request: VolumeBackupRequest, history: list[restic.ResticSnapshot]
     ) -> set[str]:
-        """Return the IDs of the snapshots of a volume's previous lineages that have expired."""
+        """Return the IDs of the expired snapshots of a volume's previous lineages and writers."""
         now_ms = settled_time_ms()
-        abandoned = backup_lineage.find_abandoned_snapshots(snapshots, request.lines, now_ms)
-        if not abandoned or request.cluster is None:
+        outdated = expiry.find_outdated_inheritance(request, history, now_ms)
+        if not outdated or request.cluster is None:
             return set()
         try:
-            cluster_backups = await restic.list_snapshots(
-                await self._open_repository(request.cluster)
-            )
+            cluster_backups = await self._list_cluster_backups(request.cluster)
         except restic.BackupStoreError as error:
-            log.warning("not_forgotten", count=len(abandoned), reason=error.what)
+            log.warning("not_forgotten", count=len(outdated), reason=error.what)
             return set()
         expired = backup_lineage.exclude_snapshots_of_running_clusters(
-            abandoned, cluster_backups, request.owner, request.lines, now_ms
+            outdated, cluster_backups, request.owner, request.lines, now_ms
+        )
+        expired = backup_lineage.exclude_snapshots_of_running_writers(
+            expired, cluster_backups, request.owner, frozenset(request.writer), now_ms
         )
         return {snapshot.id for snapshot in expired}
 
@@ -477,14 +503,15 @@ class BackupJobRunner:
                 )
                 await restic.ensure_repository(cluster, create=False)
             return BackupJobReport(done=True, error=_format_error(error), no_backup=True)
+        history = await self._select_history(request, snapshots)
         snapshot = (
             select_snapshot(snapshots, request.snapshot)
             if request.snapshot
-            else backup_lineage.find_newest_of_lineages(snapshots, request.lines)
+            else backup_lineage.find_newest_of_lineages(history, request.lines)
         )
         no_backup = snapshot is None and not request.snapshot
         if no_backup and not request.only_lines:
-            snapshot = backup_lineage.find_newest_of_other_clusters(snapshots, request.owner)
+            snapshot = backup_lineage.find_newest_of_other_clusters(history, request.owner)
         if snapshot is None:
             return BackupJobReport(
                 done=True, error=_describe_missing_backup(request, snapshots), no_backup=no_backup
@@ -496,6 +523,9 @@ class BackupJobRunner:
                 no_backup=no_backup,
                 needed_bytes=await self._restorer.check_room(request, repository, snapshot),
             )
+        if request.user_command and not request.snapshot:
+            skipped = backup_lineage.list_skipped_backups(snapshots, snapshot, request.lines)
+            job.warnings.extend(_describe_skipped_backups(request, skipped, history))
         job.report_progress(
             f"restoring {snapshot.short_id} from {snapshot.time:%Y-%m-%d %H:%M} UTC"
         )
@@ -519,7 +549,7 @@ class BackupJobRunner:
             snapshot
             if owner == request.owner and not request.verify
             else backup_lineage.find_newest_of_lineages(
-                snapshots, request.lines if request.verify else request.lines[:1]
+                history, request.lines if request.verify else request.lines[:1]
             )
             or snapshot
         )
@@ -529,8 +559,8 @@ class BackupJobRunner:
             line=get_snapshot_lineage(snapshot),
             owner=owner,
             kept_secrets=kept_secrets,
-            snapshots=to_snapshot_records(
-                snapshots, lineage=get_snapshot_lineage(current) if request.owner else ""
+            snapshots=backup_lineage.build_volume_backup_records(
+                snapshots, history, get_snapshot_lineage(current) if request.owner else ""
             ),
         )
 
@@ -595,13 +625,44 @@ def _lineage_tags(request: VolumeBackupRequest) -> tuple[str, ...]:
     return (
         snapshot_lineage_tag(request.line),
         *backup_lineage.owner_tags(request.owner, request.lines),
+        writers.writer_tag(request.writer),
+        *((backup_lineage.DEFAULT_RETENTION_TAG,) if request.has_default_retention else ()),
     )
+
+
+def _describe_skipped_backups(
+    request: VolumeRestoreRequest,
+    skipped: list[restic.ResticSnapshot],
+    history: list[restic.ResticSnapshot],
+) -> Iterator[str]:
+    """Yield a warning for each other cluster that has newer backups than the restored one."""
+    by_origin: dict[str, list[restic.ResticSnapshot]] = {}
+    for item in skipped:
+        owner = backup_lineage.get_snapshot_owner(item)
+        name = restic.get_cluster_name(owner)
+        if item not in history:
+            name = writers.format_writer_name(name, writers.get_writer(item))
+            origin = f"{name}, which ran on another copy of the server's disk"
+        elif owner not in ("", request.owner):
+            origin = f"{name}, from which this cluster was rebuilt"
+        else:
+            continue
+        by_origin.setdefault(origin, []).append(item)
+    for origin, items in by_origin.items():
+        ids = ", ".join(item.short_id for item in items[-MAX_NAMED_BACKUPS:])
+        yield (
+            f"skipped the newer backups of cluster {origin}: {ids}; if you need that cluster's "
+            f"data of {items[-1].time:%Y-%m-%d %H:%M} UTC instead, run: {request.user_command} "
+            f"--at {items[-1].short_id}"
+        )
 
 
 def _describe_missing_backup(
     request: VolumeRestoreRequest, snapshots: list[restic.ResticSnapshot]
 ) -> str:
-    latest_ids = ", ".join(item.short_id for item in filter_complete_snapshots(snapshots)[-5:])
+    latest_ids = ", ".join(
+        item.short_id for item in filter_complete_snapshots(snapshots)[-MAX_NAMED_BACKUPS:]
+    )
     if not latest_ids:
         hint = "create one with: mill volume backup NAME"
     elif request.snapshot:

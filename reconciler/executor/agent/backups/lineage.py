@@ -8,8 +8,11 @@ Snapshots are passed oldest first.
 from __future__ import annotations
 
 import re
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
+from msgspec.structs import replace
+
+from reconciler.executor.agent.backups import writers
 from reconciler.executor.agent.backups.restic import (
     FIRST_PASS_TAG,
     ResticSnapshot,
@@ -19,12 +22,15 @@ from reconciler.executor.agent.backups.restic import (
     snapshot_lineage_tag,
     to_snapshot_records,
 )
+from reconciler.fsm.state_records import BackupSnapshot
 from reconciler.plan.backup_retention import find_surplus_backups
 
 OWNER_TAG_PREFIX = "owner="
 """The prefix of the tag that names the cluster which wrote a snapshot, from 0.10.0 on."""
 COPY_TAG_PREFIX = "copy-of="
 """The prefix of the tags that name the clusters from which that cluster was restored."""
+DEFAULT_RETENTION_TAG = "default-keep"
+"""Marks a snapshot of a volume that had no `backup` block."""
 MAX_FIRST_PASS_SNAPSHOTS = 7
 OTHER_LINEAGE_RETENTION_MS = 90 * 24 * 3600 * 1000
 """How long a previous lineage outlives its newest backup. A loss may be noticed late."""
@@ -42,6 +48,53 @@ def get_snapshot_owner(snapshot: ResticSnapshot) -> str:
     """Return the id of the cluster that wrote a snapshot, or "" if it has no such tag."""
     tags = (tag for tag in snapshot.tags if tag.startswith(OWNER_TAG_PREFIX))
     return next(tags, "").removeprefix(OWNER_TAG_PREFIX)
+
+
+def exclude_snapshots_of_disk_copies(
+    snapshots: Sequence[ResticSnapshot],
+    cluster_backups: Sequence[ResticSnapshot],
+    owner: str,
+    writer: writers.Writer,
+) -> list[ResticSnapshot]:
+    """Return the snapshots from which `writer` of cluster `owner` chooses a backup by default.
+
+    A restored cluster starts with the writer of its cluster backup. That predecessor may have
+    changed its address after the backup, so its successor counts too.
+    """
+    selected: set[ResticSnapshot] = set()
+    for cluster in set(map(get_snapshot_owner, snapshots)):
+        group = [item for item in snapshots if get_snapshot_owner(item) == cluster]
+        current = writer
+        if cluster != owner:
+            states = (item for item in cluster_backups if get_snapshot_lineage(item) == cluster)
+            last_ms = writers.find_last_backup_times([*group, *states])
+            current = writers.follow_writer(writer & writers.FIRST_WRITER.union(*last_ms), last_ms)
+        selected.update(writers.select_writer_history(group, current))
+    return [item for item in snapshots if item in selected]
+
+
+def build_volume_backup_records(
+    snapshots: Iterable[ResticSnapshot],
+    history: Iterable[ResticSnapshot],
+    lineage: str,
+    sizes: Mapping[str, int] | None = None,
+) -> tuple[BackupSnapshot, ...]:
+    """Return the records of all backups, and mark those outside `lineage` or `history`."""
+    ids = {item.short_id for item in history}
+    return tuple(
+        record if record.id in ids else replace(record, is_other_lineage=True)
+        for record in to_snapshot_records(snapshots, sizes, lineage)
+    )
+
+
+def list_skipped_backups(
+    snapshots: Iterable[ResticSnapshot], chosen: ResticSnapshot, lines: Collection[str]
+) -> list[ResticSnapshot]:
+    """Return the backups of a volume's `lines` that are newer than `chosen`."""
+    complete = filter_complete_snapshots(snapshots)
+    lines = {*lines, get_snapshot_lineage(chosen)}
+    newer = complete[complete.index(chosen) + 1 :]
+    return [item for item in newer if any(_belongs_to(item, line) for line in lines)]
 
 
 def find_newest_of_lineages(
@@ -107,6 +160,30 @@ def find_abandoned_snapshots(
         if group[-1].started_at_ms < now_ms - OTHER_LINEAGE_RETENTION_MS
         and any(_belongs_to(group[-1], line) for line in lines)
         for snapshot in group
+    ]
+
+
+def exclude_snapshots_of_running_writers(
+    snapshots: Iterable[ResticSnapshot],
+    cluster_backups: Iterable[ResticSnapshot],
+    owner: str,
+    writer: writers.Writer,
+    now_ms: int,
+) -> list[ResticSnapshot]:
+    """Return the snapshots that no other writer of cluster `owner` may still need.
+
+    An original needs the backups of its previous writers too, since it may have moved as well.
+    """
+    last_ms = writers.find_last_backup_times(
+        backup for backup in cluster_backups if get_snapshot_lineage(backup) == owner
+    )
+    running = {other for other in last_ms if last_ms[other] >= now_ms - OTHER_LINEAGE_RETENTION_MS}
+    has_rival = any(writers.follow_writer(other, last_ms) != writer for other in running)
+    return [
+        snapshot
+        for snapshot in snapshots
+        if (author := writers.get_writer(snapshot)) == writer
+        or not (has_rival or author in running)
     ]
 
 

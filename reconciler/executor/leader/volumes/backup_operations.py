@@ -230,6 +230,8 @@ class BackupOperations(msgspec.Struct, frozen=True):
             into="",
             lines=restore_lineages(state, volume),
             owner=cluster_backup_lineage_id(state),
+            writer=state.backup_writer,
+            cluster=backup_repository_config(state, CLUSTER_BACKUP_KEY),
             only_find=True,
         )
         *_, report = [item async for item in self.jobs.stream_job_reports(self.local_node, request)]

@@ -136,7 +136,7 @@ class BackupLoop(msgspec.Struct):
     """The leader's loop that runs backup, restore and verification jobs.
 
     The agent of `local_node` stores the cluster's own backup. `job_progress` maps job ids to their
-    current step.
+    current step. `address_changes` are those of the local node's configuration.
     """
 
     ledger: Ledger
@@ -145,10 +145,12 @@ class BackupLoop(msgspec.Struct):
     new_id: Callable[[], str]
     job_progress: dict[str, str] = msgspec.field(default_factory=dict)
     find_suspects: Callable[[], Collection[str]] = tuple
+    address_changes: tuple[str, ...] = ()
     _job_tasks: dict[str, asyncio.Task[None]] = msgspec.field(default_factory=dict)
     _cluster_schedule: ClusterBackupSchedule = msgspec.field(default_factory=ClusterBackupSchedule)
 
     async def run(self, _term: int) -> None:
+        await self._record_address_changes()
         async with asyncio.TaskGroup() as group:
             group.create_task(self._look_for_rivals_periodically())
             while True:
@@ -186,6 +188,14 @@ class BackupLoop(msgspec.Struct):
 
     # -- rivals ------------------------------------------------------------------------------------
 
+    async def _record_address_changes(self) -> None:
+        """Become a new writer before any job runs, which would prune the original's backups."""
+        state = self.ledger.state
+        is_recorded = set(self.address_changes) <= set(state.backup_writer)
+        if not is_recorded and state.all_nodes_support_format(STORE_HISTORY_FORMAT):
+            rivals = state.backups.get(CLUSTER_BACKUP_KEY, VolumeBackups()).rivals
+            await self.ledger.propose_command(c.RecordRivalClusters(rivals, self.address_changes))
+
     async def _look_for_rivals_periodically(self) -> None:
         """Notice a cluster that runs the same workloads, sooner than the next backup would."""
         clock = self.ledger.clock
@@ -210,6 +220,7 @@ class BackupLoop(msgspec.Struct):
                 place=replace(backup_repository_config(state, CLUSTER_BACKUP_KEY), read_only=True),
                 line=cluster_backup_lineage_id(state),
                 only_list=True,
+                writer=state.backup_writer,
             )
             report, _ = await self.jobs.run_to_completion(self.local_node, request)
             await self._record_rivals(report)
@@ -884,6 +895,7 @@ def build_backup_job_request(
             replaces=state.restore.lineage if state.restore and state.restore.finished_ms else "",
             replaced_ms=state.restore.finished_ms if state.restore else 0,
             is_first=backups.last is None,
+            writer=state.backup_writer,
         )
     if volume == IMAGES_BACKUP_KEY:
         return image_job_request(
@@ -949,6 +961,8 @@ def _build_backup_request(
         )
     backups = state.backups.get(volume, VolumeBackups())
     container = alloc_start_request(state, state.allocations[alloc], term) if alloc else None
+    if config is None:
+        place = replace(place, keeps_all=True)  # its retention is unknown
     return VolumeBackupRequest(
         term=term,
         job=job.id,
@@ -958,6 +972,7 @@ def _build_backup_request(
         # An upgrade's backup is pinned only once it exists, and must displace none until then.
         keep=(config.backup.keep if config else 7) + bool(job.deploy),
         keep_daily=config.backup.keep_daily if config else 0,
+        has_default_retention=config is not None and config.volume.backup is None,
         is_for_upgrade=bool(job.deploy),
         pinned=list_pinned_backups(state, volume),
         command=command,
@@ -968,6 +983,7 @@ def _build_backup_request(
         owner=cluster_backup_lineage_id(state),
         lines=restore_lineages(state, volume),
         cluster=backup_repository_config(state, CLUSTER_BACKUP_KEY),
+        writer=state.backup_writer,
         only_if_first=job.is_first_in_store,
         spared=find_backup_to_spare(state, volume),
         pause=config.backup.pause if config else True,
@@ -986,6 +1002,14 @@ def _choose_check(
     backup = find_backup(state, volume, job.snapshot)
     needs_server = policy.backup.dump or policy.restore_method.command
     return () if needs_server and backup and not backup.dump else policy.backup.check
+
+
+def _format_restore_command(volume: str, job: BackupJob) -> str:
+    """Return the command that repeats a restore, or "" for a test or a preview."""
+    if job.kind != "restore" or job.preview:
+        return ""
+    source = f" --from {job.seed_volume}" if job.seed_volume else ""
+    return f"mill volume restore {volume}{source}"
 
 
 def _build_restore_request(
@@ -1029,6 +1053,9 @@ def _build_restore_request(
         verify=job.kind == "verify",
         lines=restore_lineages(state, job.seed_volume or volume),
         owner=cluster_backup_lineage_id(state),
+        writer=state.backup_writer,
+        cluster=backup_repository_config(state, CLUSTER_BACKUP_KEY),
+        user_command=_format_restore_command(volume, job),
         only_lines=_is_recovery(state, volume, job),
         is_command_inferred=bool(config and not config.backup.restore_command),
         is_command_for_built_in_dump=bool(config and config.backup.overrides_load),

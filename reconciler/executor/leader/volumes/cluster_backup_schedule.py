@@ -51,8 +51,14 @@ class ClusterBackupSchedule(msgspec.Struct):
 def _fingerprint(state: State) -> str:
     """Return a value that changes when a cluster backup is needed. Besides the settings, it covers
     the end of a restore, after which backups name the cluster's predecessor. It also covers the
-    rival clusters, which learn of this cluster only through a backup.
+    rival clusters, which learn of this cluster only through a backup, and the volumes with foreign
+    backups, which may be the first sign of a rival.
     """
     rivals = [r.name for r in state.backups.get(CLUSTER_BACKUP_KEY, VolumeBackups()).rivals]
     finished_ms = state.restore.finished_ms if state.restore else 0
-    return f"{fingerprint_settings(state)} {finished_ms} {rivals}"
+    shared = sorted(
+        name
+        for name, backups in state.backups.items()
+        if any(snapshot.is_other_lineage for snapshot in backups.snapshots)
+    )
+    return f"{fingerprint_settings(state)} {finished_ms} {rivals} {shared}"

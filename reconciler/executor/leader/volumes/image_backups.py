@@ -139,6 +139,7 @@ def image_job_request(
             wanted=required,
             images=assign_image_uploads(state, job.node)[job.node],
             owner=cluster_backup_lineage_id(state),
+            writer=state.backup_writer,
         )
     image = state.images.get(job.snapshot)
     if image is None:
