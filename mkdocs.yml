@@ -75,6 +75,7 @@ nav:
       - A monorepo: guides/monorepo.md
       - Several stacks: guides/several-stacks.md
       - Machines and upgrades: guides/machines-and-upgrades.md
+      - Move to new servers: guides/move-servers.md
       - Unattended install: guides/unattended-install.md
       - Monitoring and log export: guides/monitoring.md
       - Upgrade an app or a database: guides/database-upgrades.md
