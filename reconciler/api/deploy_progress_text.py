@@ -37,6 +37,7 @@ class DeployProgressFormatter:
         self.actions: Mapping[str, str] = {}
         self._stopped_old_instances = False
         self._workloads_run: set[str] = set()
+        self._killed_services: set[str] = set()
         self._early_build_s = 0.0
         self._build_lines: deque[str] = deque(maxlen=_MAX_REMEMBERED_BUILD_LINES)
 
@@ -47,6 +48,8 @@ class DeployProgressFormatter:
             self._workloads_run.add(step.task)
         if step.worker_run:
             self._workloads_run.add(step.worker_run)
+        if step.killed_service:
+            self._killed_services.add(step.killed_service)
         match event.event:
             case "done":
                 return self._format_done(step)
@@ -146,6 +149,9 @@ class DeployProgressFormatter:
         remains = ["previous revisions restored"] if self._stopped_old_instances else []
         remains += [
             f"any changes by {sanitize_line(name)} remain" for name in sorted(self._workloads_run)
+        ]
+        remains += [
+            f"{sanitize_line(name)} was interrupted" for name in sorted(self._killed_services)
         ]
         if step.volumes:
             remains.append(f"new volumes remain: {sanitize_line(', '.join(step.volumes))}")

@@ -65,6 +65,7 @@ from reconciler.executor.agent.server import (
 from reconciler.executor.agent.singleton_lease import link_lease_to
 from reconciler.executor.agent.start_request_store import load_start_requests
 from reconciler.executor.agent.volumes import NodeVolumeManager, VolumeMounts
+from reconciler.executor.agent.yielding_replicas import restore_oom_scores_after_switches
 from reconciler.executor.builds.builder import ImageBuilder
 from reconciler.executor.containerd.anonymous_volumes import orphaned_volumes_dir
 from reconciler.executor.containerd.cgroups import ContainerUsage, read_container_usage
@@ -92,6 +93,7 @@ from reconciler.executor.leader.deploy_warm_up import (
     start_buildkit,
 )
 from reconciler.executor.leader.lifecycle.drain import step_down_before_shutdown
+from reconciler.executor.leader.memory_warnings import collect_memory_usage
 from reconciler.executor.leader.nodes.address_change import CHANGE_ADDRESS_RPC, change_node_address
 from reconciler.executor.leader.nodes.admin_operations import NodeOperations
 from reconciler.executor.leader.nodes.ca import NodeCertificateIssuer
@@ -584,6 +586,11 @@ class NodeServer:
                 partial(correct_log_timestamps, ledger, self.logs, self.clock),
                 in_drill=True,
             ),
+            SupervisedLoop(
+                "oom scores",
+                partial(restore_oom_scores_after_switches, ledger, supervisor, client),
+                in_drill=True,
+            ),
             SupervisedLoop("drift correction", self.drift.run, in_drill=True),
             SupervisedLoop(
                 "local restarts", partial(self._run_local_restarts, supervisor), in_drill=True
@@ -717,6 +724,7 @@ class NodeServer:
                 is_dev_cluster=self.config.overlay == "hub",
             ),
             find_suspects=lambda: self.leadership.find_suspects(),  # noqa: PLW0108  # set later
+            get_memory_usage=lambda: collect_memory_usage(self.leadership.agents),
             sealer=SecretEncryptor(self.cluster_key, os.urandom),
             repositories=HotfixRepositories(self.ledger, self.poller, self._read_secret),
             image_volumes=ImageVolumeCache(

@@ -66,6 +66,11 @@ def is_serving(alloc: Allocation) -> bool:
     return alloc.is_busy or is_healthy_and_released(alloc)
 
 
+def has_taken_over(alloc: Allocation) -> bool:
+    """Return True if a deploy has switched to this replica."""
+    return alloc.live or alloc.is_routed_early or alloc.standby
+
+
 def has_healthy_replica(state: State, service: str) -> bool:
     """Return True if a replica can take over more traffic, which a busy one cannot."""
     return any(alloc.status == "healthy" for alloc in list_replicas(state, service))

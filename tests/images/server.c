@@ -14,6 +14,7 @@
  * READY_AFTER_MS delays the start, and EXIT_AFTER_MS exits with EXIT_CODE after that time.
  * LOG_LINES prints that many lines at startup; LOG_EVERY_MS prints LOG_AT_ONCE lines periodically.
  * LOG_SUFFIX is appended to the periodic lines.
+ * HOLD_MIB fills that much memory before the start, as a model's weights do.
  * FAIL_PERCENT returns 500 for that share of the requests to other paths.
  * With EXIT_AFTER_REQUESTS, it exits with code 1 after that many requests other than probes.
  */
@@ -222,10 +223,9 @@ static int copy_file(const char *path) {
 
 static void eat(long mib) {
     for (; mib > 0; mib--) {
-        char *some = malloc(1 << 20);
+        char *volatile some = malloc(1 << 20);
         if (some) memset(some, 1, 1 << 20);
     }
-    for (;;) pause();
 }
 
 int main(int count_of_words, char **words) {
@@ -237,7 +237,7 @@ int main(int count_of_words, char **words) {
     if (!strcmp(mode, "get"))
         return get("127.0.0.1", first, count_of_words > 3 ? words[3] : "/");
     if (!strcmp(mode, "fetch") && count_of_words > 4) return get(first, words[3], words[4]);
-    while (!strcmp(mode, "sleep")) pause();
+    while (!strcmp(mode, "sleep") || !strcmp(mode, "eat")) pause();
 
     sigset_t ends;
     int number;
@@ -257,6 +257,7 @@ int main(int count_of_words, char **words) {
         pthread_create(&thread, NULL, log_on, (void *)atol(getenv("LOG_EVERY_MS")));
     if (atol(setting("EXIT_AFTER_MS", "0")) > 0)
         pthread_create(&thread, NULL, exit_later, (void *)atol(getenv("EXIT_AFTER_MS")));
+    eat(atol(setting("HOLD_MIB", "0")));
     pause_ms(atol(setting("READY_AFTER_MS", "0")));
     int listener = listen_on(port);
     if (pipe(wake)) return 1;

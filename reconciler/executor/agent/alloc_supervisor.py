@@ -451,6 +451,11 @@ class AllocSupervisor:
         if not self._is_shutting_down:
             if not report.is_coming_up:
                 self.shut_down_allocs.discard(report.alloc)
+            if report.phase == "exited" and report.was_node_full:
+                # The exit may end a deploy, whose outcome must name the other victims.
+                for request in self.list_running_requests():
+                    if read_hits := self._runtime.get_health_probe_target(request).limit_hits:
+                        self._actors[request.alloc].report_limit_hits(read_hits())
             self._send_report(report)
 
     async def _run_actor(self, actor: AllocRunner) -> None:
@@ -772,10 +777,12 @@ class AllocRunner(msgspec.Struct):
         """Report when the container hits a limit, which its first process may well survive."""
         while True:
             await sleep_until_next_tick(LIMITS_POLL_INTERVAL_S)
-            hits = read_hits()
-            if hits != self.limit_hits:
-                self.limit_hits = hits
-                self._publish_report(self.report)
+            self.report_limit_hits(read_hits())
+
+    def report_limit_hits(self, hits: ResourceLimitViolationCounts) -> None:
+        if hits != self.limit_hits:
+            self.limit_hits = hits
+            self._publish_report(self.report)
 
     async def _enforce_timeout(self, request: StartRequest) -> None:
         """Terminate the container when it exceeds its timeout, even without a leader."""

@@ -56,6 +56,25 @@ def read_container_usage(cgroup: str, root: Path = CGROUP_ROOT) -> ContainerUsag
     return None
 
 
+def read_unreclaimable_memory_bytes(cgroup: str, root: Path = CGROUP_ROOT) -> int:
+    """Return a cgroup's anonymous and shared memory, or 0 if the cgroup is gone."""
+    for file, keys in (
+        (f"{root}/memory/{cgroup}/memory.stat", ("total_rss", "total_shmem")),
+        (f"{root}/{cgroup}/memory.stat", ("anon", "shmem")),
+    ):
+        with contextlib.suppress(OSError):
+            return sum(_read_counter(file, key) for key in keys)
+    return 0
+
+
+def read_memory_limit_bytes(cgroup: str, root: Path = CGROUP_ROOT) -> int | None:
+    """Return a cgroup's memory limit. Without a limit, this is None or a huge number."""
+    for file in (f"{root}/memory/{cgroup}/memory.limit_in_bytes", f"{root}/{cgroup}/memory.max"):
+        with contextlib.suppress(OSError, ValueError):
+            return int(read_kernel_file(file))
+    return None
+
+
 def _read_counter(path: str, key: str) -> int:
     """Return a value from a file of `key value` lines, or 0 if it has none. Raises OSError."""
     _, is_present, rest = f"\n{read_kernel_file(path)}".partition(f"\n{key} ")

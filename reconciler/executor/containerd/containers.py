@@ -69,6 +69,7 @@ from reconciler.executor.containerd.sent_signals import (
     save_sent_signal,
 )
 from reconciler.fsm.stop_verdict import StopVerdict
+from reconciler.util.disposable_processes import mark_disposable
 from reconciler.util.processes import process_age_s
 
 _KILL_TIMEOUT_S = 15.0
@@ -125,7 +126,9 @@ async def create_and_start(
     prepared = await client.await_ignoring_cancellation(prepare_container(client, spec))
     for step in setup:
         await step
-    pid = await client.await_ignoring_cancellation(start_container(client, spec.id, prepared))
+    pid = await client.await_ignoring_cancellation(
+        start_container(client, spec.id, prepared, yields_memory=spec.yields_memory)
+    )
     if spec.cpu_max_milli:
         limit_cpu(spec.cgroup, cpu_quota_us(spec.cpu_max_milli))
     return pid
@@ -265,7 +268,11 @@ async def prepare_container(
 
 
 async def start_container(
-    client: ContainerdClient, container_id: str, prepared: PreparedContainer | None = None
+    client: ContainerdClient,
+    container_id: str,
+    prepared: PreparedContainer | None = None,
+    *,
+    yields_memory: bool = False,
 ) -> int:
     """Ensure that a prepared container is running, and return its host pid.
 
@@ -295,6 +302,10 @@ async def start_container(
                 "so two agents may be managing it",
                 at=container_id,
             )
+        if yields_memory:
+            mark_disposable(
+                pid
+            )  # before the program runs, so that all its processes inherit the score
         await client.call_ignoring_cancellation(
             grpc_methods.TASK_START, pb.StartRequest(container_id=container_id)
         )

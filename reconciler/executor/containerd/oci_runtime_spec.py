@@ -168,6 +168,8 @@ class ContainerSpec(ContainerSettings, frozen=True, kw_only=True):
     init: str = ""
     leaves: bool = False
     is_disposable: bool = False
+    yields_memory: bool = False
+    """Start with the highest OOM score. Restarts reuse the OCI spec, so that has the usual one."""
     confined: bool = True
 
 

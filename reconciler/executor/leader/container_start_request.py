@@ -7,6 +7,7 @@ from typing import assert_never
 
 import msgspec
 
+from reconciler.executor.leader.memory_priority import should_yield_memory
 from reconciler.executor.rpc.messages import (
     ContainerEnvVar,
     ContainerFile,
@@ -79,7 +80,11 @@ def alloc_start_request(state: State, alloc: Allocation, term: int) -> StartRequ
         spec.stops_old_before_starting_new and not _is_overlap_requested(state, alloc, spec)
     )
     return msgspec.structs.replace(
-        request, alone=is_exclusive, leased=spec.singleton, fresh_root=needs_fresh_root(alloc)
+        request,
+        alone=is_exclusive,
+        leased=spec.singleton,
+        fresh_root=needs_fresh_root(alloc),
+        yields_memory=should_yield_memory(state, alloc),
     )
 
 

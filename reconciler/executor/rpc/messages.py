@@ -13,7 +13,12 @@ import msgspec
 
 from reconciler.executor.containerd.rescue_record import Rescue
 from reconciler.executor.rpc.leaderless_periods import LeaderlessPeriod
-from reconciler.executor.rpc.resource_usage import FileSystemUsage, KernelLimitUsage, ResourceUser
+from reconciler.executor.rpc.resource_usage import (
+    ContainerMemoryUsage,
+    FileSystemUsage,
+    KernelLimitUsage,
+    ResourceUser,
+)
 from reconciler.fsm.state_records import BackupSnapshot, RivalCluster
 from reconciler.fsm.stop_verdict import StopVerdict
 from reconciler.language.spec import ContainerSettings, ExtraHostsEntry, ListenProtocol, Seccomp
@@ -196,6 +201,8 @@ class StartRequest(ContainerSettings, frozen=True, tag="start", kw_only=True):
     """Start the container only with a recent StartPermit."""
     is_preview: bool = ignorable_by_older_nodes(False)
     """Keep the container from link-local addresses. An older agent ignores this."""
+    yields_memory: bool = ignorable_by_older_nodes(False)
+    """Make the container the OOM killer's first choice until it gets traffic."""
 
 
 class StopRequest(VersionedStruct, frozen=True, tag="stop", kw_only=True):
@@ -442,6 +449,7 @@ class MachineUsage(VersionedStruct, frozen=True, kw_only=True):
     file_systems: tuple[FileSystemUsage, ...] = ignorable_by_older_nodes(())
     limits: tuple[KernelLimitUsage, ...] = ignorable_by_older_nodes(())
     memory_users: tuple[ResourceUser, ...] = ignorable_by_older_nodes(())
+    container_memory: ContainerMemoryUsage | None = ignorable_by_older_nodes(None)
 
 
 class TunnelStatusReport(VersionedStruct, frozen=True):

@@ -51,6 +51,13 @@ class ResourceUser(VersionedStruct, frozen=True):
     file: str = ""
 
 
+class ContainerMemoryUsage(VersionedStruct, frozen=True):
+    """The memory that a node has left for containers, and its largest ones, without file caches."""
+
+    free_bytes: int
+    largest: tuple[ResourceUser, ...]
+
+
 class FileSystemUsage(VersionedStruct, frozen=True, kw_only=True):
     """The usage of a file system that mill or its containers write to.
 

@@ -20,13 +20,19 @@ from msgspec.structs import replace
 
 from reconciler.errors import MillError
 from reconciler.executor.agent.metrics import read_machine_usage
-from reconciler.executor.containerd.cgroups import count_threads, read_container_usage
+from reconciler.executor.containerd.cgroups import (
+    count_threads,
+    read_container_usage,
+    read_memory_limit_bytes,
+    read_unreclaimable_memory_bytes,
+)
 from reconciler.executor.containerd.client import ContainerdClient
 from reconciler.executor.containerd.daemon import daemon_paths
 from reconciler.executor.containerd.rootfs import SnapshotLayers, get_snapshot_mounts
 from reconciler.executor.rpc import resource_usage as names
 from reconciler.executor.rpc.messages import MachineUsage
 from reconciler.executor.rpc.resource_usage import (
+    ContainerMemoryUsage,
     FileSystemUsage,
     KernelLimitUsage,
     ResourceUser,
@@ -61,6 +67,9 @@ RECOVERY_MARGIN_DIVISOR = 20
 SLOW_READ_WAIT_S = 3.0
 """How long an alarm is delayed for the names of the largest users, or for a network file system."""
 MAX_REPORTED_FILE_SYSTEMS = 20
+POLLS_PER_MEMORY_CHECK = 2
+MAX_REPORTED_CONTAINERS = 10
+"""Keeps heartbeats small. Each further container has under a tenth of the memory in use."""
 SHM_PATH = "/dev/shm"  # noqa: S108  # a path inside the container
 
 
@@ -100,6 +109,7 @@ class ResourceMonitor:
         self._container_file_systems: tuple[FileSystemUsage, ...] = ()
         self._limits: tuple[KernelLimitUsage, ...] = ()
         self._memory_users: tuple[ResourceUser, ...] = ()
+        self._container_memory: ContainerMemoryUsage | None = None
         self._external_reads: dict[tuple[str, Path], Future[dict[int, FileSystemUsage]]] = {}
         self._measurements: dict[int, _Measurement] = {}
         self._users: dict[int, tuple[ResourceUser, ...]] = {}
@@ -114,6 +124,7 @@ class ResourceMonitor:
             ],
             limits=self._limits,
             memory_users=self._memory_users,
+            container_memory=self._container_memory,
         )
 
     def list_largest_containers(self) -> list[str]:
@@ -129,6 +140,8 @@ class ResourceMonitor:
                 if number % POLLS_PER_FULL_CHECK == 0:
                     await asyncio.to_thread(self._check_containers_and_kernel, state)
                     await self._read_external_directories(state)
+                if number % POLLS_PER_MEMORY_CHECK == 0:
+                    self._container_memory = await asyncio.to_thread(self._measure_memory, state)
                 await self._check_file_systems(client, state)
                 await sleep_until_next_tick(POLL_INTERVAL_S)
         finally:
@@ -317,6 +330,17 @@ class ResourceMonitor:
         )
         self._memory_users = self._rank_containers(state, _read_memory_bytes) if is_low else ()
 
+    def _measure_memory(self, state: State) -> ContainerMemoryUsage | None:
+        """Measure the containers against the machine's memory and their common limit. Blocks."""
+        usage = read_machine_usage(self._data)
+        if usage is None:
+            return None
+        users = self._rank_containers(state, read_unreclaimable_memory_bytes, limit=None)
+        free_bytes = usage.memory_free_bytes
+        if limit_bytes := read_memory_limit_bytes(self._cgroup_of("")):
+            free_bytes = min(free_bytes, limit_bytes - sum(user.amount for user in users))
+        return ContainerMemoryUsage(max(0, free_bytes), users[:MAX_REPORTED_CONTAINERS])
+
     def _find_low_tmpfs_mounts(self, state: State) -> Iterator[FileSystemUsage]:
         for alloc in state.active_allocs_on_node(self._config.name):
             spec = state.spec_of_alloc(alloc)
@@ -329,13 +353,16 @@ class ResourceMonitor:
                         yield replace(usage, directory=path)
 
     def _rank_containers(
-        self, state: State, read_amount: Callable[[str], int]
+        self,
+        state: State,
+        read_amount: Callable[[str], int],
+        limit: int | None = MAX_REPORTED_USERS,
     ) -> tuple[ResourceUser, ...]:
         amounts = {
             container: read_amount(self._cgroup_of(container))
             for container in self._list_containers(state)
         }
-        largest = sorted(amounts, key=amounts.__getitem__, reverse=True)[:MAX_REPORTED_USERS]
+        largest = sorted(amounts, key=amounts.__getitem__, reverse=True)[:limit]
         return tuple(
             ResourceUser(names.USER_CONTAINER, name, amounts[name])
             for name in largest

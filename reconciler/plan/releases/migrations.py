@@ -25,6 +25,10 @@ def describe_worker_run(worker: str, deploys: list[Deploy]) -> str:
     return f"{worker} ran the version of {_name_deploys(deploys)}, and may have taken jobs"
 
 
+def describe_killed_version(service: str) -> str:
+    return f"the previous version of {service} was killed during the deploy: out of memory"
+
+
 def _name_deploys(deploys: list[Deploy]) -> str:
     return ", ".join(d.origin.commit[:7] or d.id for d in deploys[-MAX_LISTED_DEPLOYS:])
 
@@ -68,11 +72,15 @@ def describe_impact_of_failed_deploys(state: State, failed: Sequence[Deploy]) ->
     warnings = list_migration_warnings(failed)
     for worker in sorted({name for deploy in failed for name in deploy.workers_run}):
         warnings.append(describe_worker_run(worker, [d for d in failed if worker in d.workers_run]))
+    killed = sorted({name for deploy in failed for name in deploy.killed_services})
+    warnings = [*map(describe_killed_version, killed), *warnings]
     rollbacks = (state.deploys.get(deploy.reverted_by, deploy) for deploy in failed)
     if exceptions := describe_exceptions_to_rollback(state, rollbacks):
         return "; ".join((exceptions, *warnings))
     if {deploy.origin.kind for deploy in failed} == {"rollback"}:
         return "; ".join(("the version that should be rolled back is still running", *warnings))
+    if killed:
+        return "; ".join(warnings)
     if warnings:
         return "; ".join(("the previous version is still running", *warnings))
     return "none: the previous version is still running"

@@ -34,6 +34,10 @@ from reconciler.api.types.rows import (
     UnprotectedVolumeRow,
 )
 from reconciler.api.types.volume_work import VolumeWorkRow
+from reconciler.executor.leader.memory_warnings import (
+    collect_memory_usage,
+    warn_about_future_copies,
+)
 from reconciler.executor.leader.volumes.rescue_advice import list_status_warnings
 from reconciler.executor.leader.volumes.volume_work import iter_volume_work
 from reconciler.fsm.state import State
@@ -67,7 +71,11 @@ async def show_status(ctx: RequestContext, call: calls.ShowStatus) -> ClusterSta
         "rescues",
         lambda: list_status_warnings(state, volumes.loop.agents) if volumes else (),
     )
-    warnings = (*status.warnings, *rescue_warnings)
+    usage = collect_memory_usage(backend.deploys.agents())
+    memory_warnings = list_contained(
+        "section", "memory", lambda: warn_about_future_copies(state, usage)
+    )
+    warnings = (*status.warnings, *rescue_warnings, *memory_warnings)
     structured = set(format_alarm_lines(active_alarms))
     structured.update(format_maintenance_warning(*item) for item in list_maintenance_modes(state))
     others = tuple(text for text in warnings if text not in structured)

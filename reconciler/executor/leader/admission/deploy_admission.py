@@ -69,7 +69,7 @@ class DeployAdmission(AdmissionDependencies, frozen=True):
         scope = TokenScope(request, before, is_dry_run=is_dry_run)
         scope.check_intent(intent, previews)
         resolved = await resolve(authorized, self, built_digests, inspect_images=purpose == "plan")
-        planned = plan(resolved, request.strategy, self.find_suspects())
+        planned = plan(resolved, request.strategy, self.find_suspects(), self.get_memory_usage())
         # Only the plan tells which of the requested workloads change.
         scope.check_plan(planned.plan)
         planned = authorize_changes(planned, state, is_dry_run=is_dry_run)

@@ -21,6 +21,7 @@ from reconciler.executor.leader.admission.stage_types import (
     ResolvedDeploy,
     SubmittedManifest,
 )
+from reconciler.executor.leader.memory_warnings import MemoryUsageByNode, warn_about_planned_copies
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployTrigger
 from reconciler.language.spec import Strategy
@@ -34,7 +35,10 @@ from reconciler.plan.upgrades import describe_upgrade, needs_backup
 
 
 def plan(
-    deploy: ResolvedDeploy, strategy: Strategy | None, suspects: Collection[str] = ()
+    deploy: ResolvedDeploy,
+    strategy: Strategy | None,
+    suspects: Collection[str] = (),
+    memory_usage: MemoryUsageByNode | None = None,
 ) -> PlannedDeploy:
     """Plan a deploy. Raises Conflict (409) if a name, a route or the capacity is taken."""
     intent, state = deploy.intent, deploy.state
@@ -63,6 +67,7 @@ def plan(
     names = [*(diff.service for diff in planned.diffs), *(diff.task for diff in planned.task_diffs)]
     warnings = merge_warnings(planned.warnings, {*names, *state.services, *state.tasks})
     warnings += tuple(list_maintenance_warnings(state, planned))
+    warnings += tuple(warn_about_planned_copies(state, planned, memory_usage or {}))
     planned = replace(planned, warnings=warnings, view=replace(planned.view, warnings=warnings))
     if hold := intent.hold:
         names = [diff.service for diff in changed if diff.owner == hold.source]

@@ -14,6 +14,7 @@ from reconciler.executor.leader.admission.image_resolver import (
     UnsealSecret,
 )
 from reconciler.executor.leader.admission.manifest_checks import HostPortChecker
+from reconciler.executor.leader.memory_warnings import MemoryUsageByNode
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm.secret_encryption import SecretEncryptor
 from reconciler.fsm.state import State
@@ -66,6 +67,7 @@ class AdmissionDependencies(msgspec.Struct, frozen=True):
     repositories: HotfixRepositories | None = None
     hotfix_memory: HotfixMemory = msgspec.field(default_factory=HotfixMemory)
     find_suspects: Callable[[], Collection[str]] = tuple
+    get_memory_usage: Callable[[], MemoryUsageByNode] = dict
 
 
 class SubmittedManifest(msgspec.Struct, frozen=True):

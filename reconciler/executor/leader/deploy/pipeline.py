@@ -16,6 +16,10 @@ import structlog
 from msgspec.structs import replace
 
 from reconciler.executor.leader.deploy.image_pull_stage import ImagePullStage
+from reconciler.executor.leader.deploy.memory_failures import (
+    add_advice_on_full_node,
+    make_killed_version_warnings,
+)
 from reconciler.executor.leader.deploy.restored_services import wait_for_restored_services
 from reconciler.executor.leader.deploy.rollout import ContainerStartStage
 from reconciler.executor.leader.deploy.stage_context import DeployContext, DeployFailedError
@@ -141,6 +145,7 @@ class DeployPipeline(msgspec.Struct, frozen=True):
         now_ms = self.ctx.ledger.clock.wall_ms()
         failure = add_advice_on_failing_worker(self.ctx.ledger.state, deploy, failure, now_ms)
         failure = add_advice_on_downgrade(self.ctx.ledger.state, deploy, failure)
+        failure = add_advice_on_full_node(self.ctx.ledger.state, self.ctx.agents, deploy, failure)
         log.warning(
             "deploy_failed",
             deploy=self.ctx.deploy_id,
@@ -248,6 +253,13 @@ class DeployPipeline(msgspec.Struct, frozen=True):
         for command in commands:
             if command.message not in deploy.warnings:  # a previous leader may have recorded it
                 await self.ctx.try_propose_command(command)
+
+    async def _warn_about_killed_versions(self) -> None:
+        state = self.ctx.ledger.state
+        deploy = self.ctx.current_deploy_record
+        keep = state.all_nodes_support_format(KEPT_WARNINGS_FORMAT)
+        for command in make_killed_version_warnings(state, self.ctx.agents, deploy, keep=keep):
+            await self.ctx.try_propose_command(command)
 
     async def _announce_and_schedule(self) -> None:
         """Record the start of the pulls and the admission warnings, and place the new replicas."""
@@ -359,6 +371,8 @@ class DeployPipeline(msgspec.Struct, frozen=True):
     async def _after_commit(self) -> None:
         finish = c.FinishDeploy(self.ctx.deploy_id)
         if not self.ctx.current_deploy_record.routed:
+            if not self.ctx.current_deploy_record.reverts:
+                await self._warn_about_killed_versions()
             await self._warn_about_forward_auth()
         if count_deploy_changes(self.ctx.current_deploy_record):
             if not self.ctx.current_deploy_record.routed:
@@ -530,6 +544,7 @@ class DeployPipeline(msgspec.Struct, frozen=True):
         except TimeoutError:
             await self._end_failed_rollback()
         else:
+            await self._warn_about_killed_versions()
             await self.ctx.try_propose_command(
                 c.EndRollback(
                     self.ctx.deploy_id,
@@ -566,6 +581,7 @@ class DeployPipeline(msgspec.Struct, frozen=True):
 
     async def _end_failed_rollback(self) -> None:
         """End the deploy. Keep the specs for rolling forward, and advise on services left down."""
+        await self._warn_about_killed_versions()
         state = self.ctx.ledger.state
         deploy = self.ctx.current_deploy_record
         pending = self._list_services_to_roll_forward(state)
