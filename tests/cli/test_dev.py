@@ -335,3 +335,18 @@ def test_dev_reset_reports_the_deletion_last(offline: CliRunner) -> None:
     Path("data/node-1/volumes/db/rows").touch()
     result = offline("dev", "--reset", "--data", "data")
     assert result.lines[-1].startswith("deleted the cluster"), result
+
+
+@pytest.mark.containers
+def test_dev_reset_deletes_a_rescue_only_with_the_volumes(offline: CliRunner) -> None:
+    upload = Path("data/node-1/rescues/web.1/data/a.pdf").absolute()
+    upload.parent.mkdir(parents=True)
+    upload.touch()
+    assert offline("dev", "--reset", "--data", "data").lines == [
+        f"kept rescue: {upload.parents[1]}",
+        "to delete it too, run: mill dev --reset --volumes --data data",
+        "deleted the cluster in data",
+    ]
+    assert upload.exists()
+    assert offline("dev", "--reset", "--volumes", "--data", "data").code == 0
+    assert not upload.exists()

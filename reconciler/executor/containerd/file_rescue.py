@@ -190,7 +190,9 @@ def keep_found_data(
         )
         try:
             disk = shutil.disk_usage(layer)
-            if is_limited and (reason := describe_excess(data.bytes, disk.total, disk.free)):
+            # The container's other files may be disposable, and then make room for these.
+            free_bytes = disk.free + sum(other.bytes for other in parts if other is not data)
+            if is_limited and (reason := describe_excess(data.bytes, disk.total, free_bytes)):
                 rescue = record_failure(directory, rescue, reason)
             else:
                 _move_data(data, layer, directory, rescue)

@@ -206,6 +206,16 @@ async def test_disposable_rescues_make_room_before_the_oldest_and_get_the_real_r
         assert (store.directory / rescue_id / "data").exists() != (name in deleted)
 
 
+@pytest.mark.parametrize(("model_bytes", "reason"), [(150_000, SHORT), (300_000, QUOTA)])
+def test_model_that_fills_the_disk_does_not_prevent_the_rescue_of_an_upload(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, model_bytes: int, reason: str
+) -> None:
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=10**6, free=90_000))
+    files = {"app/models/a": "x" * model_bytes, "app/uploads/a": "1"}
+    failures = {item.path: item.failure for item in rescue_files(tmp_path, tmp_path, files)}
+    assert failures == {"/app/models": reason, "/app/uploads": ""}
+
+
 def test_links_are_not_followed(tmp_path: Path) -> None:
     write_files(tmp_path / "host", {"a.db": "host"})
     links = {"app/uploads": tmp_path / "host", "app/a.db": tmp_path / "host/a.db"}
