@@ -7,6 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from reconciler.fsm.apply_sources import git_ref_display_name
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Preview, PreviewApprovalDecision, PreviewSettings, Source
 from reconciler.git.reader.reader_messages import (
@@ -21,6 +22,7 @@ from reconciler.git.sources.preview_decisions import (
     PreviewChanges,
     RefWithHeadCommit,
     filter_preview_refs,
+    list_commits_waiting_for_place,
     plan_previews,
     preview_ref_prefixes,
     reject_unapproved_commit,
@@ -223,3 +225,29 @@ def test_preview_of_ssh_source_uses_its_deploy_key() -> None:
     ((source, preview),) = changes.to_create
     assert source.secret_ref == "git.app.key"
     assert preview == Preview(parent_source="app", ref="refs/heads/a", slug="a")
+
+
+@pytest.mark.parametrize(
+    ("waiting", "commit", "name"),
+    [
+        ("fix", "new", "app-fix"),
+        ("fix", "pushed", ""),
+        ("fix", "polled", ""),
+        ("fix", "live", ""),
+        ("ending", "new", ""),
+        ("refs/pull/7/head", "approved", "app-pr-7"),
+        ("refs/pull/7/head", "new", ""),
+    ],
+)
+def test_status_is_only_for_a_commit_that_lacks_nothing_but_a_place(waiting, commit, name) -> None:
+    ref = waiting if "/" in waiting else f"refs/heads/{waiting}"
+    source = replace(APP_SOURCE, head="polled", applied="live")
+    approval = PreviewApprovalDecision("refs/pull/7/head", "approved", allows=True)
+    ending = Preview(parent_source="app", ref="refs/heads/ending", slug="ending")
+    assert list_commits_waiting_for_place(
+        State(preview_sources={"app-ending": ending}),
+        source,
+        replace(PREVIEW_SETTINGS, decisions=(approval,)),
+        [git_ref_display_name(ref)],
+        {ref: commit, "refs/heads/main": "pushed"},
+    ) == ([(name, commit)] if name else [])

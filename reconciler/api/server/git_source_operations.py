@@ -108,7 +108,7 @@ class GitSourceOperations(msgspec.Struct, frozen=True):
             name, commit, self.history_reader, since
         )
 
-    async def find_ancestor(self, name: str, commit: str, live: str) -> str:
+    async def find_ancestor(self, name: str, commit: str, live: str) -> str | None:
         """Return the full id of `commit` if `live` is known to descend from it, or else ""."""
         return await self._require_controller().requests.find_ancestor(name, commit, live)
 

@@ -32,7 +32,10 @@ from reconciler.net.external_http import (
     post_json,
     rate_limit_delay_s,
 )
-from reconciler.plan.releases.commit_progress import find_commit_progress
+from reconciler.plan.releases.commit_progress import (
+    find_commit_progress,
+    find_last_deploy_of_commit,
+)
 from reconciler.plan.releases.history import find_release_history, is_commit_deploy
 from reconciler.plan.releases.next_step import describe_hold_with_advice, is_head_rolled_back
 from reconciler.plan.releases.release_advice import advise_release
@@ -97,7 +100,7 @@ class CommitStatus(NamedTuple):
     """
 
     commit: str
-    status: SourceStatus | Literal["replaced", "interrupted", "included"]
+    status: SourceStatus | Literal["replaced", "interrupted", "included", "no_preview"]
     reason: str
     context_suffix: str = ""
     url: str = ""
@@ -153,6 +156,8 @@ def detect_forge(url: str, kind: str, api: str) -> tuple[ForgeKind, str]:
 def current_commit_status(source: Source, url: str = "") -> CommitStatus | None:
     """Return the commit status that the source's forge should show now, or None."""
     if not source.forge_kind or not source.head or source.status not in _COMMIT_STATES:
+        return None
+    if any(obstacle.is_branch_missing for obstacle in source.obstacles):
         return None
     reason = advise_release(source, format_stored_reason_for_display(source.reason))
     if source.forge_kind == "gitlab" and _COMMIT_STATES[source.status][1] == "pending":
@@ -215,11 +220,21 @@ def find_commit_status(state: State, source: Source, https_port: int = 443) -> C
     if status is None:
         return None
     if source.hold is None:
+        if status.status == "failing" and _is_cancelled_preview(state, source):
+            return CommitStatus(source.head, "no_preview", "no preview: its deploy was cancelled")
         return _add_watch_result(state, source, status) if status.status == "synced" else status
     reason = describe_hold_with_advice(state, source)
     if is_head_rolled_back(state, source):
         return status._replace(status="failing", reason=reason)
     return status._replace(reason=reason) if status.status == "held" else status
+
+
+def _is_cancelled_preview(state: State, source: Source) -> bool:
+    """Return True if the last deploy of a preview's head was cancelled, as its removal does."""
+    if not is_preview(state, source.name):
+        return False
+    deploy = find_last_deploy_of_commit(state, source.name, source.head)
+    return bool(deploy and deploy.failure and deploy.failure.cancelled)
 
 
 def _add_watch_result(state: State, source: Source, status: CommitStatus) -> CommitStatus:
@@ -286,7 +301,9 @@ def _find_forge_states(commit_status: CommitStatus) -> tuple[str, str]:
     status = commit_status.status
     if status == "replaced" or status == "interrupted":  # noqa: PLR1714  # narrows the type
         return _REPLACED_STATES
-    return _COMMIT_STATES["synced" if status == "included" else status]
+    if status == "included" or status == "no_preview":  # noqa: PLR1714  # narrows the type
+        return _COMMIT_STATES["synced"]  # GitHub's statuses have no neutral state
+    return _COMMIT_STATES[status]
 
 
 def forge_repository_url(source: Source) -> str:
@@ -346,7 +363,7 @@ class CommitStatusReporter:
         read_secret: Callable[[str], str | None],
         problems: dict[str, str],
         https_port: int = 443,
-        find_ancestor: Callable[[str, str, str], Awaitable[str]] | None = None,
+        find_ancestor: Callable[[str, str, str], Awaitable[str | None]] | None = None,
     ) -> None:
         self._find_ancestor = find_ancestor
         self._ledger = ledger
@@ -371,7 +388,7 @@ class CommitStatusReporter:
                     self._selections.pop(name, None)
                     unfinished = self._unfinished.pop(name)
                     if name not in state.sources:
-                        removal = self._report_removal(previous.sources[name], unfinished)
+                        removal = self._report_removal(previous, name, unfinished)
                         group.create_task(await_contained("source", name, removal))
                 previous = state
                 for name in desired:
@@ -497,10 +514,13 @@ class CommitStatusReporter:
         selected = selection and (selection.commit, selection.branch_head)
         return verdict.branch_head if selected == (source.head, verdict.branch_head) else ""
 
-    async def _report_removal(self, source: Source, unfinished: dict[str, str]) -> None:
+    async def _report_removal(self, before: State, name: str, unfinished: dict[str, str]) -> None:
         """Try once to end the pending statuses of a source that was removed."""
+        source = before.sources[name]
         for commit in list(unfinished):
             final = find_final_status(self._ledger.state, source, commit)
+            if is_preview(before, name):  # the commit may have been merged
+                final = CommitStatus(commit, "no_preview", "no preview: it was removed")
             await self._send_status(source, final, unfinished)
         if source.name not in self._ledger.state.sources:
             self._problems.pop(source.name, None)

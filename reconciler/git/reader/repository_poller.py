@@ -86,6 +86,8 @@ BUILD_CONTEXT_LIMITS = GitReadLimits(
 """Each file is in memory while it is sent."""
 MAX_CONCURRENT_FETCHES, MAX_CONCURRENT_PREVIEW_FETCHES = 3, 2
 """Each fetch may use the whole memory limit. Previews have separate slots, to delay no source."""
+MAX_CONCURRENT_BACKGROUND_FETCHES = 2
+"""No deploy waits for a query `in_background`, which takes neither its lock nor its slot."""
 SHARED_POLL_WINDOW_S = 0.01
 """How long a poll waits for others of the same repository, which `PollSchedule` starts together."""
 
@@ -149,6 +151,7 @@ class RepositoryPoller:
         self._head_reader = _HeadReader(self._limits, self._fork_server)
         self._fetch_slots = asyncio.Semaphore(MAX_CONCURRENT_FETCHES)
         self._preview_slots = asyncio.Semaphore(MAX_CONCURRENT_PREVIEW_FETCHES)
+        self._background_slots = asyncio.Semaphore(MAX_CONCURRENT_BACKGROUND_FETCHES)
         self._poll_slots = asyncio.Semaphore(MAX_CONCURRENT_POLLS)
         self._idle_readers: dict[GitLocation, GitReaderProcess] = {}
 
@@ -239,6 +242,7 @@ class RepositoryPoller:
         descendant: str,
         *,
         credentials: GitCredentials | None = None,
+        in_background: bool = False,
     ) -> bool | RepositoryUnreachable:
         """Return whether the commit `descendant` is known to descend from `ancestor`."""
         query = CheckAncestry(
@@ -248,7 +252,7 @@ class RepositoryPoller:
             commit=descendant,
             ancestor=ancestor,
         )
-        result = await self._run(query)
+        result = await self._run(query, in_background=in_background)
         return result.is_descendant if isinstance(result, Ancestry) else result
 
     async def list_earlier_commits(
@@ -259,12 +263,13 @@ class RepositoryPoller:
         limit: int,
         *,
         credentials: GitCredentials | None = None,
+        in_background: bool = False,
     ) -> tuple[str, ...] | RepositoryUnreachable:
         """Return up to `limit` commits before `commit`, following first parents, newest first."""
         query = ListFirstParents(
             location=location, credentials=credentials, branch=branch, commit=commit, limit=limit
         )
-        result = await self._run(query)
+        result = await self._run(query, in_background=in_background)
         return result.commits if isinstance(result, CommitHistory) else result
 
     async def list_commits_between(
@@ -367,7 +372,11 @@ class RepositoryPoller:
         return await self._run(query)
 
     async def _run(
-        self, query: GitQuery[R], deadline_s: float = DEFAULT_READ_TIMEOUT_S
+        self,
+        query: GitQuery[R],
+        deadline_s: float = DEFAULT_READ_TIMEOUT_S,
+        *,
+        in_background: bool = False,
     ) -> R | RepositoryUnreachable:
         """Run a query in the kind of reader that it needs, once a slot is free."""
         try:
@@ -378,7 +387,7 @@ class RepositoryPoller:
             result = await self._run_head_query(replace(query, location=location), deadline_s)
         else:
             query = replace(query, location=location, cache=self.caches.get_settings(query))
-            async with self._take_fetch_slot(query):
+            async with self._background_slots if in_background else self._take_fetch_slot(query):
                 result = await self._run_commit_query(query, deadline_s)
         return query.check_result(result)
 

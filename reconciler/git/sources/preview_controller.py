@@ -14,6 +14,7 @@ import structlog
 
 from reconciler.errors import Conflict, MillError, Unavailable
 from reconciler.fsm.apply_sources import (
+    BRANCH_PREFIX,
     SHORT_COMMIT_CHARS,
     is_commit_preview_ref,
     is_pull_request_ref,
@@ -21,11 +22,13 @@ from reconciler.fsm.apply_sources import (
 from reconciler.fsm.commands import BeginPreview
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Source
+from reconciler.git.forges.waiting_preview_statuses import WaitingPreviewStatuses
 from reconciler.git.reader.reader_messages import CommitManifests, RepositoryUnreachable
 from reconciler.git.repository_url import GitCredentials, GitLocation, parse_location
 from reconciler.git.sources.preview_decisions import (
     RefWithHeadCommit,
     filter_preview_refs,
+    list_commits_waiting_for_place,
     list_outdated_previews,
     make_commit_preview_command,
     plan_previews,
@@ -58,6 +61,7 @@ class _BranchPollState:
         self.failed_polls = 0
         self.commit_times_ms: dict[str, int] = {}
         self.waiting_refs: tuple[str, ...] = ()
+        self.waiting_statuses = WaitingPreviewStatuses()
         self.last_error = ""
 
 
@@ -238,9 +242,10 @@ class PreviewController:
         """
         location = parse_location(source.url)
         credentials = load_source_credentials(source, location, self._read_secret)
+        prefixes = preview_ref_prefixes(self._ledger.state.previews[source.name])
         result = await self._poller.list_refs(
             location,
-            preview_ref_prefixes(self._ledger.state.previews[source.name]),
+            [*prefixes, BRANCH_PREFIX + source.branch],
             credentials=credentials,
         )
         if isinstance(result, RepositoryUnreachable):
@@ -266,6 +271,11 @@ class PreviewController:
         poll_state.waiting_refs = changes.waiting
         poll_state.failed_polls = 0
         poll_state.last_error = ""
+        if source.forge_kind and (token := self._read_secret(source.forge_secret)):
+            waiting = list_commits_waiting_for_place(
+                state, source, previews, changes.waiting, result.commits
+            )
+            poll_state.waiting_statuses.update(group, source, token, waiting)
         for name in changes.to_remove:
             self._start_removal(group, name)
         for preview_source, preview in changes.to_create:

@@ -29,6 +29,7 @@ from reconciler.git.repository_url import parse_location
 from reconciler.language.suffixed_names import suffixed_name
 from reconciler.language.value_formatting import format_duration
 from reconciler.plan.preview_names import is_slug_taken, list_name_owners
+from reconciler.plan.releases.next_step import find_branch_head
 
 # Choosing and naming the branches and pull requests that get a preview.
 #
@@ -165,6 +166,33 @@ def plan_previews(
         ),
         tuple(git_ref_display_name(tip.ref) for tip in waiting),
     )
+
+
+def list_commits_waiting_for_place(
+    state: State,
+    source: Source,
+    settings: PreviewSettings,
+    waiting: Iterable[str],
+    refs: Mapping[str, str],
+) -> list[tuple[str, str]]:
+    """Return the future preview's name and the commit of each ref that waits only for a place.
+
+    A branch at the source's own head is new or merged, so it is left out.
+    """
+    own_ref = BRANCH_PREFIX + source.branch
+    own = {refs.get(own_ref), source.head, source.applied, find_branch_head(source)}
+    approved = {(item.ref, item.commit) for item in settings.decisions}
+    previews = [p for p in state.preview_sources.values() if p.parent_source == source.name]
+    ending = {preview.ref for preview in previews}
+    slugs = {p.slug for p in previews} | {other.environment for other in state.sources.values()}
+    refs_by_name = {git_ref_display_name(ref): ref for ref in refs}
+    commits = []
+    for ref in (refs_by_name[name] for name in waiting):
+        needs_approval = is_pull_request_ref(ref) and (ref, refs[ref]) not in approved
+        if not (needs_approval or ref in ending or refs[ref] in own):
+            slug = make_preview_slug(ref, slugs, state.sources, source.name)
+            commits.append((suffixed_name(source.name, slug), refs[ref]))
+    return commits
 
 
 def _can_take_other_slug(state: State, name: str, slug: str) -> bool:

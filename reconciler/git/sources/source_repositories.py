@@ -109,6 +109,7 @@ class CommitHistoryReader(Protocol):
         descendant: str,
         *,
         credentials: GitCredentials | None = None,
+        in_background: bool = False,
     ) -> bool | RepositoryUnreachable:
         """Return whether `descendant` is known to descend from `ancestor`."""
         ...
@@ -121,6 +122,7 @@ class CommitHistoryReader(Protocol):
         limit: int,
         *,
         credentials: GitCredentials | None = None,
+        in_background: bool = False,
     ) -> tuple[str, ...] | RepositoryUnreachable:
         """Return up to `limit` commits before `commit` on its branch, newest first."""
         ...

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping
 from contextlib import suppress
-from functools import partial
 
 from reconciler.errors import Conflict, MillError, Unavailable
 from reconciler.fsm.commands import (
@@ -20,9 +19,11 @@ from reconciler.git.reader.reader_messages import (
     NO_RULES,
     CommitHistory,
     CommitManifests,
+    GitTarget,
     ReadRules,
     RepositoryUnreachable,
 )
+from reconciler.git.sources.ancestor_lookups import AncestorLookups
 from reconciler.git.sources.source_recorder import SourceRecorder, can_store_suspensions, get_source
 from reconciler.git.sources.source_repositories import (
     CommitHistoryReader,
@@ -36,11 +37,8 @@ from reconciler.plan.releases.next_step import hint_for_held_source
 from reconciler.plan.releases.status import find_live_commit
 from reconciler.plan.releases.sync_requests import SyncOptions
 
-MAX_RECENT_COMMITS = 100
-"""How many commits before the live one an abbreviated id is compared with."""
 COUNT_TIMEOUT_S = 5.0
 """How long a deploy waits for its commits to be counted. The count is only used in a message."""
-_FULL_ID_CHARS = 40
 NO_OPTIONS = SyncOptions()
 
 
@@ -61,7 +59,7 @@ class SourceRequests:
         self._ledger = ledger
         self._repositories = repositories
         self._syncs = syncs
-        self._history = history
+        self._ancestors = AncestorLookups(history) if history else None
 
     async def sync_now(
         self, name: str, options: SyncOptions = NO_OPTIONS, commit: str = ""
@@ -171,26 +169,18 @@ class SourceRequests:
                 return len(history.commits)
         return 0
 
-    async def find_ancestor(self, name: str, commit: str, live: str) -> str:
+    async def find_ancestor(self, name: str, commit: str, live: str) -> str | None:
         """Return the full id of `commit`, which may be abbreviated, if the repository shows that
-        `live` descends from it, and otherwise "".
+        `live` descends from it, and otherwise "". Return None if it cannot be read.
         """
         source = get_source(self._ledger.state, name)
-        if self._history is None or self._ledger.state.drill:
+        if self._ancestors is None or self._ledger.state.drill:
             return ""
         location, credentials = self._repositories.locate(source)
-        recent = await self._history.list_earlier_commits(
-            location, source.branch, live, MAX_RECENT_COMMITS, credentials=credentials
+        target = GitTarget(
+            location=location, credentials=credentials, branch=source.branch, commit=live
         )
-        if isinstance(recent, RepositoryUnreachable):
-            return ""
-        match = next((item for item in recent if item.startswith(commit)), "")
-        if match or len(commit) < _FULL_ID_CHARS:
-            return match
-        # To rule an ancestor out takes the whole history, so first check for a commit that is new.
-        check = partial(self._history.is_ancestor, location, source.branch, credentials=credentials)
-        is_ancestor = await check(live, commit) is False and await check(commit, live) is True
-        return commit if is_ancestor else ""
+        return await self._ancestors.find(target, commit)
 
     async def read_commit(
         self,

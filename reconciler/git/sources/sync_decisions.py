@@ -111,6 +111,9 @@ def decide_sync_action(
                 f"your app's directory, run: mill git remote {source.name}"
             )
             return make_source_status_command(source, "waiting", reason)
+        case BranchOrPathMissing(reason, ""):
+            obstacle = Obstacle("invalid", reason, is_branch_missing=True)
+            return make_sync_result_command(source, "", [obstacle])
         case BranchOrPathMissing(reason, head) | CommitRejected(reason, head):
             return make_sync_result_command(source, head, [Obstacle("invalid", reason)])
         case BranchUnchanged(sha):

@@ -84,19 +84,26 @@ def find_kept_rollbacks(state: State, source: Source) -> dict[str, str]:
     }
 
 
+def find_last_deploy_of_commit(state: State, source: str, commit: str) -> Deploy | None:
+    """Return a source's last deploy of a commit, whose id may be abbreviated."""
+    for deploy in reversed(list_deploys_of_source(state, source)):
+        if is_commit_deploy(deploy, source) and deploy.origin.commit.startswith(commit):
+            return deploy
+    return None
+
+
 def list_deploys_with_current_warnings(state: State, source: str, commit: str) -> list[Deploy]:
     """Return the last deploy of `commit`. Without one, return that of the live commit, and the last
     attempt, rollback and automatic rollback since then.
     """
-    deploys = list_deploys_of_source(state, source)
     if commit:
-        own = (deploy for deploy in deploys if is_commit_deploy(deploy, source))
-        return [deploy for deploy in own if deploy.origin.commit.startswith(commit)][-1:]
+        last = find_last_deploy_of_commit(state, source, commit)
+        return [last] if last else []
     history = find_release_history(state, source)
     live = history.live_commit_release
     later = {
         deploy.origin.kind: deploy
-        for deploy in deploys
+        for deploy in list_deploys_of_source(state, source)
         if deploy.origin.kind in ("git", "rollback", "watch")
         and deploy.id not in history.releases
         and (live is None or deploy_order(deploy) > deploy_order(live.deploy))

@@ -104,11 +104,13 @@ async def show_commit_progress(
     response = CommitProgressResponse(index=state.index, result=result, live=live, reason=reason)
     if warnings := list_deploy_warnings(state, ctx.server_dependencies, source.name, call.commit):
         response = replace(response, warnings=tuple(warnings))
+    commit = None
+    if result == "pending" and live and not live.startswith(call.commit):
+        commit = await ctx.server_dependencies.sources.find_ancestor(source.name, call.commit, live)
+        if commit == "":  # no rollback precedes it, so a waiting client causes no further fetch
+            return response
     if kept := await _list_earlier_rollbacks(ctx, source, call.commit, live):
         response = replace(response, kept_rollbacks=kept)
-    if result != "pending" or not live or live.startswith(call.commit):
-        return response
-    commit = await ctx.server_dependencies.sources.find_ancestor(source.name, call.commit, live)
     if not commit:
         return response
     if needs_plan_to_compare(state, source, commit) and await _has_empty_plan(ctx, source, commit):

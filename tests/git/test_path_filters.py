@@ -1,0 +1,203 @@
+"""With path filters, a workflow's failure blocks later commits until that workflow passes."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+import pytest
+
+from reconciler.fsm import commands as c
+from reconciler.fsm.state_records import ReleaseGates
+from reconciler.git.forges.check_matching import (
+    MANUAL_RANK,
+    PUSH_RANK,
+    SCHEDULE_RANK,
+    CheckReport,
+    ReportedCheck,
+    UnlistedJobs,
+    decide_workflow_outcomes,
+)
+from reconciler.git.forges.workflow_files import may_have_workflow
+from reconciler.git.sources.release_gate_decisions import MAX_EARLIER_COMMITS
+from tests.git.git_fixtures import GitServer, GitWorkTree, git
+from tests.git.helpers import set_gates, wait_until_gated
+from tests.git.leader_harness import LeaderHarness
+from tests.support.fake_forge import FakeForge
+
+CHECKS = ReleaseGates(checks=("test",))
+AT_BOTH_FORGES = pytest.mark.parametrize("shop", ["github", "gitea"], indirect=True)
+
+
+@dataclass
+class Monorepo:
+    """A repository with the workflows `web` and `api`. The source sees only pushed commits."""
+
+    leader: LeaderHarness
+    repository: GitWorkTree
+    forge: FakeForge
+    first: str = ""
+
+    def commit(self, **results: str) -> str:
+        commit = self.repository.commit({"web.mill": f"v{len(self.forge.jobs)}"})
+        self.report(commit, **results)
+        return commit
+
+    def push(self, **results: str) -> str:
+        commit = self.commit(**results)
+        git(self.repository.directory, "branch", "-f", "main")
+        return commit
+
+    def report(self, commit: str, **results: str) -> None:
+        for name, result in results.items():
+            self.forge.report_workflow(commit, name, "test", result)
+
+    async def expect_deploys(self, *commits: str) -> None:
+        await self.leader.wait_until(lambda _: self.leader.app_source.applied == commits[-1])
+        assert self.leader.executor.requested_commits == [self.first, *commits]
+
+
+@pytest.fixture
+async def shop(
+    request: pytest.FixtureRequest,
+    leader: LeaderHarness,
+    repository: GitWorkTree,
+    forge: FakeForge,
+    server: GitServer,
+) -> Monorepo:
+    """Return a monorepo whose first deploy has followed a failure."""
+    forge.kind = getattr(request, "param", "github")
+    shop = Monorepo(leader, repository, forge)
+    repository.commit({f".{forge.kind}/workflows/{name}.yml": "" for name in ("web", "api")})
+    git(repository.directory, "checkout", "-qb", "work")
+    shop.commit(api="failure")
+    shop.first = shop.push(web="success")
+    settings = {"forge_kind": forge.kind, "forge_url": forge.url, "forge_secret": "forge"}
+    await leader.add_source(server.url(repository), gates=CHECKS, **settings)
+    await leader.wait_for_status("synced", shop.first)
+    return shop
+
+
+@pytest.mark.slow
+@AT_BOTH_FORGES
+@pytest.mark.parametrize("way_out", ["rerun", "fix", "delete", "bypass"])
+async def test_failure_blocks_another_apps_commit_until_a_way_out(shop: Monorepo, way_out: str):
+    good = shop.commit(api="success")
+    bad = shop.commit(api="failure")
+    head = shop.push(web="success")
+    await shop.expect_deploys(good)
+    await wait_until_gated(
+        shop.leader, head, f"api.yml of the earlier commit {bad[:7]} failed; rerun"
+    )
+    if way_out == "rerun":
+        shop.report(bad, api="success")
+    elif way_out == "fix":
+        shop.commit(api="success")
+        head = shop.push(web="success")
+    elif way_out == "delete":
+        git(shop.repository.directory, "rm", "-q", f".{shop.forge.kind}/workflows/api.yml")
+        head = shop.push(web="success")
+    else:
+        await shop.leader.ledger.propose_command(c.BypassReleaseGates("app", head, "root"))
+    await shop.expect_deploys(good, head)
+    await shop.expect_deploys(good, head, shop.push(web="success"))
+
+
+@pytest.mark.slow
+@AT_BOTH_FORGES
+async def test_pending_or_unreadable_result_blocks_and_a_later_pass_does_not_count(shop: Monorepo):
+    slow = shop.commit(api="pending")
+    shop.forge.read_error_path = slow
+    shop.forge.read_error = (502, {})
+    blocked = shop.push(web="success")
+    await wait_until_gated(shop.leader, blocked, "HTTP 502")
+    shop.forge.read_error = None
+    await wait_until_gated(shop.leader, blocked, f"{slow[:7]} is pending; wait")
+    await wait_until_gated(shop.leader, shop.push(api="success", web="failure"), "test failed")
+    assert shop.leader.app_source.applied == shop.first
+    shop.report(slow, api="success")
+    await shop.expect_deploys(blocked)
+
+
+@pytest.mark.slow
+async def test_failure_before_the_running_commit_does_not_return_with_a_force_push(shop: Monorepo):
+    git(shop.repository.directory, "reset", "-q", "--hard", "HEAD~")
+    await shop.expect_deploys(shop.push(web="success"))
+
+
+@pytest.mark.slow
+async def test_external_checks_need_no_access_to_the_workflows_of_earlier_commits(shop: Monorepo):
+    shop.forge.read_error_path = "/actions/"
+    shop.forge.read_error = (403, {})
+    shop.commit()
+    head = shop.push()
+    shop.forge.report_check(head, "test", "success")
+    await shop.expect_deploys(head)
+
+
+@pytest.mark.slow
+async def test_polls_and_plans_read_each_of_the_last_passed_commits_once(shop: Monorepo):
+    await set_gates(shop.leader, ReleaseGates(checks=("test",), approval=True))
+    commits = [shop.commit(web="success") for _ in range(MAX_EARLIER_COMMITS + 2)]
+    await wait_until_gated(shop.leader, shop.push(web="success"), "waiting: it needs approval")
+    await shop.leader.wait_for_polls(3)
+    await shop.leader.sources.requests.get_sync("app").read_next_commit()
+    reads = [sum(f"{commit}/statuses" in path for path in shop.forge.reads) for commit in commits]
+    assert reads == [0, 0] + [1] * MAX_EARLIER_COMMITS
+
+
+def job(name, outcome, rank=PUSH_RANK, workflow="api.yml"):
+    return ReportedCheck((name,), outcome, rank, True, scopes=(workflow,), workflow=workflow)
+
+
+@pytest.mark.parametrize(
+    ("checks", "expected"),
+    [
+        ([job("test", "failed"), job("lint", "passed")], "failed"),
+        ([job("test", "skipped"), job("build", "failed")], "skipped"),
+        ([job("test", "passed"), job("optional", "failed")], "passed"),
+        ([job("renamed", "passed"), job("optional", "skipped")], "passed"),
+        ([job("renamed", "passed"), job("optional", "failed")], None),
+        ([job("test", "passed", rank=None)], None),
+        ([job("test", "failed", workflow="")], None),
+        ([job("test", "failed", MANUAL_RANK)], None),
+        ([job("test", "failed", SCHEDULE_RANK)], None),
+        ([job("test", "passed", MANUAL_RANK)], "passed"),
+    ],
+)
+def test_outcome_of_a_workflow(checks, expected):
+    report = CheckReport(checks, [])
+    outcomes = decide_workflow_outcomes(["test", "lint"], report, report)
+    assert outcomes == ({"api.yml": expected} if expected else {})
+
+
+@pytest.mark.parametrize(
+    ("name", "changes", "is_pending"),
+    [
+        ("test", {}, True),
+        ("test", {"workflow": "other.yml"}, False),
+        ("test", {"may_match": lambda _: False}, False),
+        ("web.yml/test", {}, False),
+        ("jenkins", {}, False),
+    ],
+)
+def test_unlisted_job_counts_only_if_it_may_be_required(name, changes, is_pending):
+    unlisted = UnlistedJobs((), PUSH_RANK, "pending", "", workflow="api.yml")._replace(**changes)
+    report = CheckReport([job("build", "pending")], [unlisted])
+    later = [job("test", "passed", workflow="web.yml"), ReportedCheck(("jenkins",), "passed")]
+    outcomes = decide_workflow_outcomes([name], report, CheckReport(later, []))
+    assert outcomes == ({"api.yml": "pending"} if is_pending else {})
+
+
+@pytest.mark.parametrize(
+    ("forge_kind", "workflow", "expected"),
+    [
+        ("github", "web.yml", True),
+        ("github", "api.yaml", False),
+        ("gitea", "api.yaml", True),
+        ("gitea", "b.yml", False),
+        ("gitea", "Tests", True),
+    ],
+)
+def test_workflow_is_gone_only_if_its_file_is(forge_kind, workflow, expected):
+    paths = (".github/workflows/web.yml", ".github/workflows/old/api.yaml")
+    assert may_have_workflow(paths, forge_kind, workflow) == expected
