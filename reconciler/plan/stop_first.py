@@ -41,14 +41,15 @@ def select_leftover_to_stop(
     return None if slot is None else by_slot[slot]
 
 
+def is_leftover(state: State, alloc: Allocation) -> bool:
+    """Return True for a leftover, if its version or the live one sets `max_unavailable`."""
+    if alloc.live or alloc.standby or not is_serving(alloc):
+        return False
+    deploy = state.deploys.get(alloc.deploy)
+    if deploy is not None and deploy.outcome == "running":
+        return False
+    return allows_unavailable_replica(state.spec_of_alloc(alloc), state.live_spec(alloc.service))
+
+
 def list_leftover_replicas(state: State, service: str) -> list[Allocation]:
-    """Return a service's leftovers, if their version or the live one sets `max_unavailable`."""
-    deploy = state.running_deploy_for_workload(service)
-    advancing_id = deploy.id if deploy and deploy.outcome == "running" else None
-    return [
-        alloc
-        for alloc in state.active_allocs_of_service(service)
-        if is_serving(alloc) and not alloc.live and not alloc.standby
-        if alloc.deploy != advancing_id
-        if allows_unavailable_replica(state.spec_of_alloc(alloc), state.live_spec(service))
-    ]
+    return [a for a in state.active_allocs_of_service(service) if is_leftover(state, a)]

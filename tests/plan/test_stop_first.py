@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_allocations import stop_old_replicas
@@ -11,7 +12,8 @@ from reconciler.fsm.state_records import Allocation, DeployTrigger
 from reconciler.language.spec import ServiceSpec, encode_canonical_spec, spec_hash
 from reconciler.plan.deploy_plan import InsufficientCapacityError, make_deploy_plan
 from reconciler.plan.resource_reservations import reservations_by_node
-from reconciler.plan.stop_first import select_leftover_to_stop, select_slot_to_stop
+from reconciler.plan.serving import has_taken_over
+from reconciler.plan.stop_first import is_leftover, select_leftover_to_stop, select_slot_to_stop
 from tests.plan.cluster import DesiredService, PlanningCluster, fake_digest, make_service
 
 KINDS = {
@@ -158,3 +160,31 @@ def test_log_rejects_the_stop_of_the_last_healthy_replica():
         stop_old_replicas(cluster.state, second)
     with pytest.raises(CommandRejectedError, match="no healthy replacement"):
         stop_old_replicas(cluster.state, c.StopOldReplicas(deploy, "web", (0,)))
+
+
+@pytest.mark.parametrize(
+    ("fields", "outcome", "expected"),
+    [
+        ({}, "rolling_back", True),
+        ({}, "rollback_failed", True),
+        ({}, "running", False),
+        ({"live": True}, "rolling_back", False),
+        ({"standby": True}, "rolling_back", False),
+        ({"status": "stopping"}, "rolling_back", False),
+        ({"is_routed_early": False}, "rolling_back", False),
+        ({"revision": 1}, "rolling_back", False),
+    ],
+)
+def test_leftover_serves_for_a_failed_deploy_with_max_unavailable(fields, outcome, expected):
+    state = start_update().state
+    deploy = replace(state.deploys[state.active_deploy], outcome=outcome)
+    alloc = replace(make_allocs("new")[0], service="web", revision=2, deploy=deploy.id)
+    state = replace(state, deploys={deploy.id: deploy})
+    assert is_leftover(state, replace(alloc, **fields)) == expected
+
+
+@pytest.mark.parametrize("mark", ["live", "is_routed_early", "standby"])
+def test_replica_has_taken_over_once_it_has_had_traffic(mark):
+    (alloc,) = make_allocs("baking")
+    assert not has_taken_over(alloc)
+    assert has_taken_over(replace(alloc, **{mark: True}))

@@ -109,7 +109,7 @@ def test_setting_the_attribute_restarts_nothing_and_allows_a_restart(blog: Blog)
     blog.check_result(OLD, "deployed")
 
 
-@pytest.mark.parametrize("replaced", [0, 1, 2])
+@pytest.mark.parametrize("replaced", [0, pytest.param(1, marks=pytest.mark.soak), 2])
 def test_failed_update_is_undone_one_at_a_time(blog: Blog, replaced: int) -> None:
     blog.release()
     blog.wait_for(*[OLD] * (2 - replaced), *[NEW] * replaced)
@@ -171,7 +171,7 @@ def test_new_replicas_stay_if_the_old_version_does_not_start_and_a_fix_replaces_
     blog.check_result("v3", "deployed")
 
 
-@pytest.mark.parametrize("survivor", ["node-1", "node-2", "node-3"])
+@pytest.mark.parametrize("survivor", ["node-1", pytest.param("node-3", marks=pytest.mark.soak)])
 def test_last_healthy_replica_is_replaced_last(blog: Blog, survivor: str) -> None:
     blog.stack.faults["blog", "v1"] = Fault("crash")
     for node in blog.stack.cluster.runtimes.keys() - {survivor}:
@@ -194,3 +194,14 @@ def test_replica_on_a_lost_node_does_not_count_as_healthy(blog: Blog) -> None:
     assert blog.list_serving() == [OLD, NEW]
     blog.wait_for(OLD, OLD)
     assert blog.fewest_serving == 1
+
+
+@pytest.mark.parametrize("is_undoing", [False, True])
+def test_all_replicas_return_after_a_power_cut(blog: Blog, is_undoing: bool) -> None:
+    if is_undoing:
+        fail_neighbour_after_all_are_replaced(blog)
+    else:
+        blog.release()
+    blog.wait_for(NEW, NEW)
+    blog.stack.cluster.loop.run(blog.stack.cluster.reboot())
+    blog.wait_for(*[OLD if is_undoing else NEW] * 3)

@@ -75,7 +75,7 @@ from reconciler.plan.restore_placement import (
 )
 from reconciler.plan.rollout_strategy import old_allocs_kept_for_revert
 from reconciler.plan.serving import select_unhealthy_routing
-from reconciler.plan.stop_first import list_leftover_replicas
+from reconciler.plan.stop_first import is_leftover, list_leftover_replicas
 from reconciler.plan.stored_reasons import is_program_failure
 from reconciler.plan.volumes import (
     is_volume_restored_for_running_deploy,
@@ -537,10 +537,10 @@ class AllocHealingController(msgspec.Struct):
                     "sick",
                     "ended",
                 )
-                if report is not None and report.is_busy:
-                    # With `max_unavailable`, it carries the load of a replica that mill stopped.
-                    leftovers = list_leftover_replicas(self.ledger.state, alloc.service)
-                    is_unhealthy = is_unhealthy and alloc not in leftovers
+                if agent is not None and is_leftover(self.ledger.state, alloc):
+                    # If a reboot has removed it, its record holds the old version's only room. If
+                    # it is busy, it carries the load of a replica that mill has stopped.
+                    is_unhealthy = report is None or (is_unhealthy and not report.is_busy)
                 if is_uncommitted_alloc_needed_for_traffic(
                     self.ledger.state, alloc, is_unhealthy=is_unhealthy
                 ):
