@@ -15,7 +15,13 @@ from tests.images.build import push_image
 from tests.images.registry import local_registry
 from tests.machines.cluster import LabCluster, lab_cluster
 from tests.proof.incidents.pair import APPS_DIR, Pair
-from tests.proof.incidents.table import Incident, compute_share, count_slow, find_violation
+from tests.proof.incidents.table import (
+    Incident,
+    compute_latencies_s,
+    compute_share,
+    count_slow,
+    find_violation,
+)
 from tests.proof.real_programs.images import build_java_image, build_python_image
 from tests.proof.real_programs.table import run_postgres
 
@@ -94,8 +100,10 @@ async def _observe(pair: Pair, incident: Incident) -> Result:
     finally:
         recorder.cancel()
     mill, plain = zip(*visits, strict=True)
+    mill_s, plain_s = compute_latencies_s(visits)
     summary = (
         f"mill {compute_share(mill):.1%}, nginx {compute_share(plain):.1%} of {len(visits)}; "
+        f"mean {mill_s:.1f} s and {plain_s:.1f} s; "
         f"slow {count_slow(mill)} and {count_slow(plain)}; {len(pair.restarts_s)} restarts"
     )
     violation = find_violation(

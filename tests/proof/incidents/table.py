@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
+from statistics import fmean
 from typing import Literal, NamedTuple
 
 from tests.proof.incidents.pair import THREADS, WORK_S, Pair
@@ -20,6 +21,9 @@ AFTER_START_S = 10
 """If the app itself needs longer to start, requests may fail until this long after that."""
 MAX_EXCUSED_SHARE = 1 / 3
 """A replica restarts at most every five minutes, which excuses about a quarter of the requests."""
+MAX_LATENCY_FACTOR = 1.5
+LATENCY_SLACK_S = 2
+"""mill's mean response time may be that factor times nginx's, plus this time."""
 PAGES = ("/about", "/about", "/about", "/about", "/")
 
 Script = Callable[[Pair], Awaitable[object]]
@@ -30,11 +34,13 @@ class Incident(NamedTuple):
 
     `floor` is the least share of right responses on mill, a little below the published one.
     `needs`: the home page, which is also the health path, needs a `service` or a `database`.
-    `release` is what must become of the script's release.
+    `release` is what must become of the script's release. In a `limit`, mill is known to be worse.
     """
 
     script: Script
-    promise: Literal["no worse", "no worse between restarts", "better", "fewer slow responses"]
+    promise: Literal[
+        "no worse", "no worse between restarts", "better", "fewer slow responses", "limit"
+    ]
     floor: float
     replicas: int = 1
     needs: str = ""
@@ -113,6 +119,12 @@ async def stuck_replica(pair: Pair) -> None:
     await pair.send(paths, 3, AFTER_S)
 
 
+async def hung_probe(pair: Pair) -> None:
+    async with pair.break_replicas(1, "probe"):
+        await pair.send(["/work"], 0.8 * pair.capacity, 180)
+    await pair.send(["/work"], 0.8 * pair.capacity, AFTER_S)
+
+
 async def hung_threads(pair: Pair) -> None:
     for _ in range(THREADS):
         pair.request("/hang")
@@ -149,6 +161,7 @@ INCIDENTS = {
     "peak-in-watch": Incident(peak_in_watch, "no worse", 0.98, 2, release="served"),
     "peak-starving": Incident(peak_with(Pair.add_replica), "no worse", 0.98, 3, server="starving"),
     "one-stuck": Incident(stuck_replica, "better", 0.96, 2, server="many threads"),
+    "hung-probe": Incident(hung_probe, "limit", 0.30, 2),
     "database-down": Incident(database_down, "no worse", 0.84, 2, "database"),
     # A published limit: each probe of the locked page blocks a thread too, so they run out sooner.
     "database-locked": Incident(database_locked, "no worse", 0.57, 2, "database", tolerance=0.07),
@@ -178,6 +191,16 @@ def count_slow(visits: Sequence[Visit]) -> int:
     return sum(visit.is_slow for visit in visits)
 
 
+def compute_latencies_s(visits: Sequence[tuple[Visit, Visit]]) -> tuple[float, float]:
+    """Return each side's mean time for the requests to which both gave a right response."""
+    right = [pair for pair in visits if all(visit.is_right for visit in pair)]
+    if not right:
+        return 0, 0
+    return fmean(mill.duration_s for mill, _ in right), fmean(
+        plain.duration_s for _, plain in right
+    )
+
+
 def find_violation(
     incident: Incident,
     visits: Sequence[tuple[Visit, Visit]],
@@ -191,6 +214,8 @@ def find_violation(
     mill, plain = zip(*visits, strict=True)
     if compute_share(mill) < incident.floor:
         return f"below the floor of {incident.floor:.0%}"
+    if incident.promise == "limit":
+        return "" if _has_suffered(mill) else "the fault had no effect on mill"
     if missing := _find_missing_event(incident, mill, plain, push_output):
         return missing
     if incident.promise == "no worse between restarts":
@@ -206,6 +231,9 @@ def find_violation(
     lead = compute_share(mill) - compute_share(plain)
     if lead < -incident.tolerance:
         return "worse"
+    mill_s, plain_s = compute_latencies_s(visits)
+    if mill_s > MAX_LATENCY_FACTOR * plain_s + LATENCY_SLACK_S:
+        return "slower"
     if incident.promise == "better" and lead <= TOLERANCE:
         return "not better"
     if incident.promise == "fewer slow responses" and count_slow(mill) >= count_slow(plain):

@@ -50,6 +50,23 @@ def test_shares_are_judged(name, mill, plain, restarts_s, violation):
     assert judge(name, invent_visits(mill), invent_visits(plain), restarts_s) == violation
 
 
+@pytest.mark.parametrize(
+    ("mill_s", "plain_s", "violation"),
+    [(29, 0, "slower"), (1, 0, ""), (16, 10, ""), (18, 10, "slower")],
+)
+def test_right_responses_must_not_take_much_longer(mill_s, plain_s, violation):
+    def delay(delay_s):
+        return [v._replace(duration_s=v.duration_s + delay_s) for v in invent_visits(100)]
+
+    assert judge("peak-1", delay(mill_s), delay(plain_s)) == violation
+
+
+def test_stated_limit_needs_only_its_floor_and_its_fault():
+    unharmed = [Visit(at_s, 0, True) for at_s in range(DURATION_S)]
+    assert judge("hung-probe", invent_visits(90), unharmed) == ""
+    assert judge("hung-probe", unharmed, unharmed) == "the fault had no effect on mill"
+
+
 def test_slow_start_does_not_excuse_the_rest_of_the_run():
     visits = invent_visits(80)
     assert "restarts" in judge("outage-spring", visits, visits, [300], start_time_s=400)

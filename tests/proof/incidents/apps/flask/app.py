@@ -32,7 +32,7 @@ def suffer():
         abort(500)
     elif fault == "hang":
         threading.Event().wait()
-    elif fault == "stuck" and request.path != "/about":
+    elif (fault == "stuck" and request.path != "/about") or (fault, request.path) == ("probe", "/"):
         wait_until_client_leaves()
     elif fault == "crash":
         os._exit(3)  # gunicorn's master takes this code for a failed boot, and exits
