@@ -161,7 +161,7 @@ INCIDENTS = {
     "peak-in-watch": Incident(peak_in_watch, "no worse", 0.98, 2, release="served"),
     "peak-starving": Incident(peak_with(Pair.add_replica), "no worse", 0.98, 3, server="starving"),
     "one-stuck": Incident(stuck_replica, "better", 0.96, 2, server="many threads"),
-    "hung-probe": Incident(hung_probe, "limit", 0.30, 2),
+    "hung-probe": Incident(hung_probe, "limit", 0.66, 2),
     "database-down": Incident(database_down, "no worse", 0.84, 2, "database"),
     # A published limit: each probe of the locked page blocks a thread too, so they run out sooner.
     "database-locked": Incident(database_locked, "no worse", 0.57, 2, "database", tolerance=0.07),
