@@ -99,7 +99,9 @@ def build_admitted_deploy(planned: PlannedDeploy, state: State) -> AdmittedDeplo
         record_spec_hash_from_git(
             set_rollback_target_revision(change, specs[change.service], state), origin, state
         )
-        for change in with_retained_revisions(plan.changes, state)
+        for change in with_retained_revisions(
+            plan.changes, state, is_rollback=origin.kind == "rollback"
+        )
     )
     rejected = planned.intent.rejected_containers
     changes = tuple(
