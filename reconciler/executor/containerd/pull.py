@@ -479,7 +479,10 @@ async def unpack_layers(client: ContainerdClient, lease: str, layers: Sequence[I
         unpacked_count -= 1
     for index in range(unpacked_count, len(names)):
         parent = names[index - 1] if index else ""
-        await _unpack_layer(client, lease, layers[index], parent, names[index])
+        # The pull of another image may be unpacking the same layer.
+        async with client.get_named_lock(f"layer {names[index]}"):
+            if not await _lease_snapshot(client, lease, names[index]):
+                await _unpack_layer(client, lease, layers[index], parent, names[index])
     return names[-1] if names else ""
 
 

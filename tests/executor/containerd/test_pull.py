@@ -314,3 +314,25 @@ async def test_pull_reports_that_it_waits_for_retry_after(client: ContainerdClie
         name = f"{registry.host}/web:v1"
         await pull.pull_image(client, name, None, None, ignore_progress, notices.append)
     assert notices == ["waiting 1 s before retrying 127.0.0.1 (too many requests)"]
+
+
+async def test_concurrent_pulls_unpack_a_shared_layer_once(client: ContainerdClient) -> None:
+    shared = build_layer([LayerFile("data", random.Random(b"base").randbytes(8 << 20))])
+
+    async def count_snapshots_ever_made() -> int:
+        """Return the number of a new snapshot's directory, which containerd counts up."""
+        async with (
+            client.hold_gc_lease("test") as lease,
+            pull.temporary_snapshot(client, lease, "") as (_, mounts),
+        ):
+            return int(mounts[0].source.split("/")[-2])
+
+    with serve_fake_registry() as registry:
+        for tag in "abc":
+            registry.add_image(tag, build_image([shared, build_layer([LayerFile(tag, b"")])], {}))
+        before = await count_snapshots_ever_made()
+        names = (f"{registry.host}/web:{tag}" for tag in "abc")
+        await asyncio.gather(
+            *(pull.pull_image(client, name, None, None, ignore_progress) for name in names)
+        )
+    assert await count_snapshots_ever_made() - before - 1 == 4
