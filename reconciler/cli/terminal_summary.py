@@ -58,6 +58,8 @@ class TranscriptSummary:
                 return []
             case "built":
                 self._built.add(step.service)
+            case "pulling" if step.image:
+                return []
             case "pulling" | "scheduled" | "task" if step.elapsed is None and not creates:
                 return []
             case "stopped" if step.service in self._stopped:

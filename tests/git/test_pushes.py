@@ -457,3 +457,29 @@ async def test_repository_that_does_not_fit_is_left_out_of_a_backup(
     repositories = cluster.hosts["node-1"].repositories
     packs = await repositories.pack_for_backup(cluster.state, 1 << 20)
     assert await repositories.pack_for_backup(cluster.state, len(packs["app"]) - 1) == {}
+
+
+@pytest.mark.parametrize("cause", ["slow", "busy"])
+async def test_waiting_push_names_the_deploy_ahead_or_the_missing_capacity(
+    cluster: PushCluster, app: UserClone, cause: str
+) -> None:
+    await cluster.add_hosted_source("app")
+    await app.commit(web=cause)
+    expected = "node-1 has no memory left"
+    if cause == "slow":
+        await app.git("push", "-o", "nowait", cluster.url("app"), "main")
+        ahead = (await cluster.wait_until(lambda state: state.active_deploy)).active_deploy
+        expected = (
+            f"deploy {ahead} is ahead of this push; {ahead} is pulling images; "
+            f"to stop it, run: mill cancel {ahead}"
+        )
+        await app.commit(web="ok")
+    push = await app.spawn("git", "push", cluster.url("app", node=1), "main")
+    try:
+        await asyncio.wait_for(push.stdout.readuntil(f"app is waiting: {expected}".encode()), 60)
+    finally:
+        cluster.executor.finish.set()
+        await cluster.nodes[0].ledger.propose_command(c.SetSecret("wakes-sources", b"n", b"s"))
+        output, _ = await push.communicate()
+    assert push.returncode == 0, output
+    assert expected.encode() not in output

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import asyncio
 from bisect import bisect_right
 from collections.abc import AsyncGenerator
+from contextlib import aclosing, suppress
 from operator import attrgetter
 
 from msgspec.structs import replace
@@ -12,9 +14,21 @@ from reconciler.api.calls import MAX_INDEX
 from reconciler.api.server.endpoint_definitions import RequestContext
 from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.api.sse import encode_sse_event, interleave_streams
-from reconciler.errors import Malformed
+from reconciler.errors import Malformed, MillError
+from reconciler.executor.leader.admission.deploy_operations import (
+    PULL_REPEAT_INTERVAL_S,
+    WATCH_PULLS_RPC,
+    PullUpdate,
+)
 from reconciler.executor.wait_for_roll_forwards import wait_for_roll_forwards
-from reconciler.fsm.events import BuildOutputEvent, ClusterEventData, DeployFailedEvent, Event
+from reconciler.fsm.events import (
+    BuildOutputEvent,
+    ClusterEventData,
+    DeployFailedEvent,
+    Event,
+    ImagePulledEvent,
+    ImagePullProgressEvent,
+)
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.releases.roll_forwards import describe_roll_forwards
 
@@ -57,18 +71,56 @@ async def _add_result_of_roll_forwards(
     return replace(event, data=replace(data, message="; ".join(texts)))
 
 
-def follow_deploy_with_build_output(
+async def follow_deploy_with_progress(
     backend: ApiServerDependencies, deploy_id: str, after: int
-) -> AsyncGenerator[Event | BuildOutputEvent, None]:
-    """Yield a deploy's events, interleaved with the output of its builds."""
+) -> AsyncGenerator[Event | BuildOutputEvent | PullUpdate, None]:
+    """Yield a deploy's events, with the build output and pull progress that the log lacks."""
     events: AsyncGenerator[Event | BuildOutputEvent, None] = follow_deploy_events(
         backend.ledger, deploy_id, after
     )
-    return (
-        interleave_streams(events, backend.build_lines.follow(deploy_id))
-        if backend.build_lines
-        else events
-    )
+    if backend.build_lines:
+        events = interleave_streams(events, backend.build_lines.follow(deploy_id))
+    is_pulling = False  # byte counts are only valid from `pulling` to the last `pulled`
+    for event in backend.ledger.state.deploy_events.get(deploy_id, ()):
+        if event.index <= after:
+            is_pulling = _is_pulling_after(event, is_pulling)
+    async with aclosing(interleave_streams(events, _follow_pulls(backend, deploy_id))) as items:
+        async for item in items:
+            if isinstance(item, Event):
+                is_pulling = _is_pulling_after(item, is_pulling)
+                yield item
+            elif is_pulling and isinstance(item, ImagePullProgressEvent):
+                yield replace(item, total=max(item.total, 0))
+            elif is_pulling or isinstance(item, BuildOutputEvent):
+                yield item
+
+
+async def _follow_pulls(
+    backend: ApiServerDependencies, deploy_id: str
+) -> AsyncGenerator[PullUpdate, None]:
+    """Yield the progress of a deploy's pulls. A follower requests it from the current leader."""
+    ledger = backend.ledger
+    while (deploy := ledger.state.deploys.get(deploy_id)) and not deploy.pulls_done:
+        if ledger.is_leader:
+            async for update in backend.deploys.stream_image_pull_progress(deploy_id):
+                yield update
+        elif deploy.pulls_begun and backend.peers and ledger.leader:
+            updates = backend.peers.call_streaming(ledger.leader, WATCH_PULLS_RPC, deploy_id)
+            with suppress(MillError):  # the leader is gone, or runs an older version
+                async with aclosing(updates):
+                    async for update in updates:
+                        yield update
+        await asyncio.sleep(PULL_REPEAT_INTERVAL_S)
+
+
+def _is_pulling_after(event: Event, was_pulling: bool) -> bool:
+    match event.data:
+        case ImagePullProgressEvent():
+            return True
+        case ImagePulledEvent(image=""):
+            return False
+        case _:
+            return was_pulling and event.kind == "progress"
 
 
 def encode_deploy_event(event: Event) -> bytes:

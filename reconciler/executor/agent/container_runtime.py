@@ -595,7 +595,7 @@ class NodeContainerRuntime:
 
         def progress(received: int, total: int | None) -> None:
             nonlocal reported_at
-            if loop.time() - reported_at >= PROGRESS_INTERVAL_S:
+            if received == total or loop.time() - reported_at >= PROGRESS_INTERVAL_S:
                 reported_at = loop.time()
                 send_report(
                     PullReport(

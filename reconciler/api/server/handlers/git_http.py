@@ -29,7 +29,7 @@ from starlette.responses import Response
 
 from reconciler.api.deploy_progress_text import DeployProgressFormatter, sanitize_line
 from reconciler.api.server.auth import has_permission, wait_until_token_invalid
-from reconciler.api.server.deploy_events import follow_deploy_with_build_output
+from reconciler.api.server.deploy_events import follow_deploy_with_progress
 from reconciler.api.server.endpoint_definitions import ServerContext
 from reconciler.api.server.error_responses import ForbiddenError, UnauthorizedError
 from reconciler.api.server.push_requests import (
@@ -54,7 +54,7 @@ from reconciler.executor.storage.hosted_git_repositories import HostedRepositori
 from reconciler.fsm.apply_release_gates import find_gate_verdict_of_waiting_commit
 from reconciler.fsm.apply_sources import is_commit_preview_ref, is_preview
 from reconciler.fsm.deploy_ids import deploy_order
-from reconciler.fsm.events import BuildOutputEvent
+from reconciler.fsm.events import Event
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
     BRANCH_REF_PREFIX,
@@ -94,6 +94,7 @@ from reconciler.git.tag_selection import (
 from reconciler.plan.releases.commit_deploys import find_last_git_deploy
 from reconciler.plan.releases.next_step import describe_hold_with_advice
 from reconciler.plan.releases.release_advice import advise_release
+from reconciler.plan.releases.running_deploys import describe_wait
 from reconciler.plan.releases.status import find_live_commit
 from reconciler.plan.stored_reasons import is_waiting_for_watch
 
@@ -753,6 +754,12 @@ class GitPushSession(msgspec.Struct, frozen=True):
         """
         ledger = self.backend.ledger
         reported = {""}
+
+        def report_wait(reason: str) -> None:
+            if reason not in reported:
+                reported.add(reason)
+                self.hook.send_message(f"  {name} is waiting: {sanitize_line(reason)}")
+
         commit = self._commits_by_ref.get(move.ref, move.new)
         loop = asyncio.get_running_loop()
         deadline = loop.time() + COMMIT_PROGRESS_TIMEOUT_S
@@ -798,12 +805,18 @@ class GitPushSession(msgspec.Struct, frozen=True):
             ) or (source.tags and source not in self._sources_choosing_tag(state, move.ref)):
                 self.hook.send_message("  superseded by a newer push")
                 return ""
+            if ahead := next((d for d in state.running_deploys() if d.origin.source == name), None):
+                # A source reads no commit while it deploys, so its status cannot name this wait.
+                reason = f"deploy {ahead.id} is ahead of this push"
+                report_wait(describe_wait(state, ahead.id, reason))
+                await ledger.wait_for_change(state)
+                deadline = loop.time() + COMMIT_PROGRESS_TIMEOUT_S
+                continue
             is_blocked = source.status == "unreachable" or (
                 source.status == "waiting" and source.head == commit
             )
-            if is_blocked and source.reason not in reported:
-                reported.add(source.reason)
-                self.hook.send_message(f"  {name} is waiting: {sanitize_line(source.reason)}")
+            if is_blocked:
+                report_wait(source.reason)
             if is_blocked and is_waiting_for_watch(source):
                 return ""
             if is_blocked and not state.active_deploy:
@@ -827,8 +840,8 @@ class GitPushSession(msgspec.Struct, frozen=True):
             **{change.service: change.action for change in deploy.changes},
             **{change.task: change.action for change in deploy.tasks},
         }
-        async for event in follow_deploy_with_build_output(self.backend, deploy_id, -1):
-            if isinstance(event, BuildOutputEvent):
+        async for event in follow_deploy_with_progress(self.backend, deploy_id, -1):
+            if not isinstance(event, Event):
                 step = msgspec.convert(msgspec.to_builtins(event), ProgressEventData)
                 self.hook.send_message(
                     *transcript.format_event(DeployEvent(None, "progress", step, ""))

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from contextlib import aclosing
+from typing import Any, cast
 
 import msgspec
 import structlog
@@ -41,6 +42,7 @@ from reconciler.executor.requests import (
     encode_idempotency_key_for_storage,
     find_matching_idempotency_key,
 )
+from reconciler.executor.rpc.peer_client import RpcMethod
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_helpers import CommandRejectedError
 from reconciler.fsm.apply_sources import is_preview
@@ -73,6 +75,12 @@ WAIT_REPORT_INTERVAL_S = 5.0
 """How often the blocking deploy's phase is checked, to report it to a waiting client."""
 MAX_ADMISSION_ATTEMPTS = 3
 """Admission is retried, because the state may change between planning and proposing."""
+PULL_REPEAT_INTERVAL_S = 2.0
+"""How often unchanged progress is repeated, so that clients also see an unpack or a stall."""
+
+PullUpdate = ImagePullProgressEvent | DeployWarningEvent
+WATCH_PULLS_RPC: RpcMethod[str, PullUpdate] = RpcMethod("WatchPulls", str, cast("Any", PullUpdate))
+"""Streams the progress of a deploy's pulls from the leader. The request is the deploy's id."""
 
 
 class ConflictingDeployRunningError(Conflict):
@@ -100,7 +108,10 @@ class EarlierDeployQueuedError(Conflict):
     problem_type = "ahead"
 
     def __init__(self, shared: str, deploy: str) -> None:
-        super().__init__(f"another deploy is already waiting for {shared}", hint="try again later")
+        super().__init__(
+            f"another deploy is already waiting for {shared}",
+            hint=f"try again after deploy {deploy}, or cancel it with: mill cancel {deploy}",
+        )
         self.waiting = DeployQueued(deploy, f"an earlier queued deploy needs {shared}")
 
 
@@ -321,15 +332,17 @@ class DeployOperations(msgspec.Struct, frozen=True):
             with contextlib.suppress(MillError):  # the cancel and its hold have succeeded
                 await self.ledger.propose_command(report)
 
-    async def stream_image_pull_progress(
-        self, deploy_id: str
-    ) -> AsyncIterator[ImagePullProgressEvent | DeployWarningEvent]:
+    async def stream_image_pull_progress(self, deploy_id: str) -> AsyncGenerator[PullUpdate, None]:
         """Yield the progress and errors of a deploy's image pulls, while this node is
         the leader.
         """
         last_reported: dict[tuple[str, str], int] = {}
         warned: set[tuple[str, str]] = set()  # nodes that share a registry report the same wait
+        repeat_at = 0.0
         while True:
+            if (now := self.ledger.clock.monotonic()) >= repeat_at:
+                last_reported.clear()
+                repeat_at = now + PULL_REPEAT_INTERVAL_S
             agents = self.agents()
             deploy = self.ledger.state.deploys.get(deploy_id)
             if agents is None or deploy is None or deploy.is_finished or deploy.pulls_done:

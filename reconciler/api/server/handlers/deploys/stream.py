@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
 
-from msgspec.structs import replace
 from starlette.responses import Response
 
 from reconciler.api.calls.deploys import DeployCall
@@ -14,23 +13,17 @@ from reconciler.api.server import responses
 from reconciler.api.server.deploy_events import (
     DEPLOY_HEADER,
     encode_deploy_event,
-    follow_deploy_with_build_output,
+    follow_deploy_with_progress,
 )
 from reconciler.api.server.endpoint_definitions import RequestContext, cancel_on_disconnect
 from reconciler.api.server.error_responses import error_to_problem_details
 from reconciler.api.server.frame_batching import batch_frames
-from reconciler.api.sse import cancel_and_wait, encode_sse_event, interleave_streams
+from reconciler.api.sse import cancel_and_wait, encode_sse_event
 from reconciler.api.types.rows import DetachedDeployResponse, QueuedDeployRejectedEvent
 from reconciler.errors import MillError, Unavailable
 from reconciler.executor.leader.admission.predeploy_builds import ProgressCallback
 from reconciler.executor.requests import PreDeployBuildFailedError, PreDeployMessage
-from reconciler.fsm.events import (
-    BuildOutputEvent,
-    DeployFailedEvent,
-    Event,
-    ImagePulledEvent,
-    ImagePullProgressEvent,
-)
+from reconciler.fsm.events import DeployFailedEvent, Event
 
 
 async def start_and_respond(
@@ -147,39 +140,8 @@ def stream_deploy_events(
 async def _encode_deploy_events(
     ctx: RequestContext, deploy_id: str, after: int
 ) -> AsyncGenerator[bytes, None]:
-    ledger = ctx.server_dependencies.ledger
-    events = follow_deploy_with_build_output(ctx.server_dependencies, deploy_id, after)
-    if not ledger.is_leader:
-        async for event in events:
-            yield (
-                encode_sse_event("progress", event)
-                if isinstance(event, BuildOutputEvent)
-                else encode_deploy_event(event)
-            )
-        return
-    pulling = False
-    async for item in interleave_streams(
-        events, ctx.server_dependencies.deploys.stream_image_pull_progress(deploy_id)
-    ):
+    async for item in follow_deploy_with_progress(ctx.server_dependencies, deploy_id, after):
         if isinstance(item, Event):
             yield encode_deploy_event(item)
-            pulling = _is_pulling_after(item, pulling)
-        elif isinstance(item, BuildOutputEvent):
+        else:
             yield encode_sse_event("progress", item)
-        elif pulling:  # byte counts are only valid from `pulling` to the last `pulled`
-            progress = (
-                replace(item, total=max(item.total, 0))
-                if isinstance(item, ImagePullProgressEvent)
-                else item
-            )
-            yield encode_sse_event("progress", progress)
-
-
-def _is_pulling_after(event: Event, was_pulling: bool) -> bool:
-    match event.data:
-        case ImagePullProgressEvent():
-            return True
-        case ImagePulledEvent(image=""):
-            return False
-        case _:
-            return was_pulling and event.kind == "progress"
