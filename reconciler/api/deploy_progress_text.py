@@ -2,13 +2,14 @@
 
 Scripts rely on the kinds of lines and their order. Lines follow the order of events, except for a
 failure, because the stream reports the rollback before it names the failed service. This module is
-pure and is shared with the CLI, so it imports no server code.
+shared with the CLI, so it imports no server code.
 """
 
 from __future__ import annotations
 
+import time
 from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING
 
 from reconciler.api.address import is_loopback, parse_host
@@ -21,6 +22,8 @@ if TYPE_CHECKING:
 
 _MAX_REMEMBERED_BUILD_LINES = 100
 """More build lines than a failure event repeats."""
+PULL_LINE_INTERVAL_S = 10.0
+"""A pull gets a line this often, so a short one gets none."""
 
 
 class DeployProgressFormatter:
@@ -31,7 +34,9 @@ class DeployProgressFormatter:
     while there is no `deploy_id` yet.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, now_s: Callable[[], float] = time.monotonic) -> None:
+        self._now_s = now_s
+        self._pull_shown_s: dict[tuple[str, str], float] = {}
         self.deploy_id = ""
         self.interrupt_message = ""
         self.actions: Mapping[str, str] = {}
@@ -99,6 +104,8 @@ class DeployProgressFormatter:
                 return [f"  {sanitize_line(step.service)}: built ({format_seconds(step.elapsed)})"]
             case "pulling" if not step.image:
                 return ["  pulling images..."]
+            case "pulling":
+                return self._format_pull(step)
             case "scheduled":
                 return [f"  {sanitize_line(step.service)}: scheduled on {sanitize_line(step.node)}"]
             case "healthy" if not step.alloc:
@@ -118,6 +125,19 @@ class DeployProgressFormatter:
             case _:  # includes phases from newer versions
                 pass
         return []
+
+    def _format_pull(self, step: ProgressEventData) -> list[str]:
+        now_s = self._now_s()
+        key = (step.image, step.node)
+        if now_s - self._pull_shown_s.setdefault(key, now_s) < PULL_LINE_INTERVAL_S:
+            return []
+        self._pull_shown_s[key] = now_s
+        progress = "waiting for the image's manifest"
+        if step.total:
+            progress = f"{(step.bytes or 0) / 1e6:.1f} of {step.total / 1e6:.1f} MB"
+            if step.bytes == step.total:
+                progress += ", unpacking"
+        return [f"  pulling {sanitize_line(step.image)} on {sanitize_line(step.node)}: {progress}"]
 
     def _format_elapsed(self, end: ProgressEventData) -> str:
         return format_seconds(self._early_build_s + (end.elapsed or 0.0))

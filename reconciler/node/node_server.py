@@ -80,7 +80,7 @@ from reconciler.executor.containerd.exec import kill_orphaned_execs
 from reconciler.executor.containerd.file_rescue import rescues_dir
 from reconciler.executor.containerd.rescue_record import Rescue
 from reconciler.executor.leader.admission.deploy_admission import DeployAdmission
-from reconciler.executor.leader.admission.deploy_operations import DeployOperations
+from reconciler.executor.leader.admission.deploy_operations import WATCH_PULLS_RPC, DeployOperations
 from reconciler.executor.leader.admission.image_resolver import ImageVolumeCache
 from reconciler.executor.leader.admission.manifest_checks import HostPortChecker
 from reconciler.executor.leader.admission.manifest_parser_pool import ParserPool
@@ -928,6 +928,7 @@ class NodeServer:
                 else {}
             ),
             AUDIT_QUERY_RPC: self.audit.query,
+            WATCH_PULLS_RPC: self.deploys.stream_image_pull_progress,
             **self.outside.rpc_handlers,
             **self.volumes.rpc_handlers,
             **RescueRpcServer(self.config.name, self.volumes).rpc_handlers,

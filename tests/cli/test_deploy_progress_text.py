@@ -281,3 +281,19 @@ def test_plan_without_changes_prints_no_changes() -> None:
         index=3, warnings=(), services=(build_service_plan("web", "unchanged"),)
     )
     assert format_plan(plan)[-1] == "  no changes"
+
+
+def test_long_pull_gets_a_line_every_ten_seconds_except_on_a_terminal() -> None:
+    transcript = DeployProgressFormatter(iter((0, 9, 10, 19, 20, 30)).__next__)
+    lines = []
+    for done_mb, total_mb in ((0, 0), (0, 0), (0, 0), (1, 4), (2, 4), (4, 4)):
+        event = build_event(
+            phase="pulling", image="a:v1", node="n", bytes=done_mb * 10**6, total=total_mb * 10**6
+        )
+        lines += transcript.format_event(event)
+        assert TranscriptSummary().select_lines(event, lines, creates=True) == []
+    assert lines == [
+        "  pulling a:v1 on n: waiting for the image's manifest",
+        "  pulling a:v1 on n: 2.0 of 4.0 MB",
+        "  pulling a:v1 on n: 4.0 of 4.0 MB, unpacking",
+    ]
