@@ -787,17 +787,23 @@ class BaseImageResolver:
 
     async def _read_triggers(self, image: str) -> str:
         """Return the `ONBUILD` lines of a base image."""
-        manifests = self._manifests[image]
-        if all(manifest.media_type in INDEX_MEDIA_TYPES for manifest in manifests):
-            await self._register_manifest(image, await self._select_platform(image, manifests[0]))
         lines = []
-        for manifest in (item for item in manifests if item.media_type not in INDEX_MEDIA_TYPES):
-            digest = parse_image_or_artifact_manifest(manifest.body).config.digest
-            body = await read_blob(self._client, await self.ensure_blob(digest))
+        for body in await self.read_configs(image):
             config = msgspec.json.decode(body, type=_BaseImageConfig).config
             if config and config.on_build:
                 lines += config.on_build
         return "\n".join(lines)
+
+    async def read_configs(self, image: str) -> list[bytes]:
+        """Return the config of a base image, for each platform that the build has used."""
+        manifests = self._manifests[image]
+        if all(manifest.media_type in INDEX_MEDIA_TYPES for manifest in manifests):
+            await self._register_manifest(image, await self._select_platform(image, manifests[0]))
+        configs = []
+        for manifest in (item for item in manifests if item.media_type not in INDEX_MEDIA_TYPES):
+            digest = parse_image_or_artifact_manifest(manifest.body).config.digest
+            configs.append(await read_blob(self._client, await self.ensure_blob(digest)))
+        return configs
 
     async def _select_platform(self, image: str, index: RawManifest) -> RawManifest:
         platform = detect_host_platform()

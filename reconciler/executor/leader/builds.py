@@ -69,6 +69,7 @@ from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.drain import draining_nodes
 from reconciler.plan.drain_during_build import iter_commands_for_drains, revise_placement
 from reconciler.plan.releases.delayed_retry import list_failed_attempts
+from reconciler.plan.releases.image_rebuilds import find_cache_cutoff_ms
 from reconciler.plan.resource_reservations import reservations_by_node
 from reconciler.plan.skip_unchanged_images import (
     revise_deploy_for_unchanged_images,
@@ -375,6 +376,7 @@ class _ImageBuild(msgspec.Struct, frozen=True):
         if not await self.on_start(node):
             return None
         versions = current_build_secret_versions(self._state_with_deploy_secrets(), build)
+        rebuild_started_ms = self.ledger.clock.wall_ms() if self.origin.no_cache else 0
         try:
             last_step = await self._run_on_node(
                 node, self._build_request(build, node, context), lines
@@ -384,7 +386,7 @@ class _ImageBuild(msgspec.Struct, frozen=True):
         if last_step.digest:
             self.agents.failed_work.record_success(self.spec.image, node.name)
             await self._record_login_registries(last_step.asked)
-            await self._record_inputs(last_step, versions)
+            await self._record_inputs(last_step, versions, rebuild_started_ms)
             return _FinishedBuild(
                 last_step.digest, round((asyncio.get_running_loop().time() - started_at) * 1000)
             )
@@ -422,6 +424,7 @@ class _ImageBuild(msgspec.Struct, frozen=True):
             secrets=tuple(filter(None, needed)),
             commit=self.origin.commit,
             no_cache_reason=self._no_cache_reason(node),
+            cache_cutoff_ms=find_cache_cutoff_ms(self.ledger.state, self.spec, self.origin.source),
             bound=tuple(sorted(rights.names)) if rights else (),
             own_digests=tuple(sorted(rights.digests & state.images.keys())) if rights else (),
             registries=base_image_registries_for_secret(state, auth, self.origin),
@@ -453,7 +456,10 @@ class _ImageBuild(msgspec.Struct, frozen=True):
         return ""
 
     async def _record_inputs(
-        self, last_step: BuildProgress, versions: tuple[PinnedSecretVersion, ...]
+        self,
+        last_step: BuildProgress,
+        versions: tuple[PinnedSecretVersion, ...],
+        rebuild_started_ms: int,
     ) -> None:
         """Record the inputs of the image, so that later deploys can report that they changed."""
         if last_step.inputs is not None and self.ledger.state.all_nodes_support_format(
@@ -465,7 +471,9 @@ class _ImageBuild(msgspec.Struct, frozen=True):
                     repository=repository,
                     tag=tag,
                     digest=last_step.digest,
-                    inputs=replace(last_step.inputs, secrets=versions),
+                    inputs=replace(
+                        last_step.inputs, secrets=versions, rebuild_started_ms=rebuild_started_ms
+                    ),
                     reads=last_step.reads,
                 )
             )

@@ -8,6 +8,7 @@ import os
 import socket
 import subprocess
 import sys
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import aclosing, asynccontextmanager, suppress
 from pathlib import Path
@@ -961,6 +962,33 @@ async def test_no_cache_repeats_steps_and_inputs_are_reported(
     assert results[0].inputs == BuildInputs(
         bases=(BaseImage("images.mill/base:v1", base_digest),), commit="c0ffee"
     )
+
+
+@module_event_loop
+@pytest.mark.parametrize(
+    "steps",
+    [
+        "RUN {random}\nCOPY line /",
+        "WORKDIR /app\nCOPY --link line .\nRUN {random}\nRUN true\nADD line other\nENV A=1",
+        "COPY line /\nRUN {random}\nFROM scratch\nWORKDIR /made\nCOPY --link --from=0 /id /",
+    ],
+)
+async def test_layer_from_before_the_cutoff_is_built_again_once(
+    builder: ImageBuilder, tmp_path: Path, steps: str
+) -> None:
+    steps = steps.format(random="cat /proc/sys/kernel/random/uuid >/id")
+    files = {"Dockerfile": f"FROM images.mill/base:v1\n{steps}\n", "line": "old"}
+    request = await make_build_request(builder, tmp_path / "app", files, ImageBuildSpec())
+
+    async def build(cutoff_ms: int) -> str:
+        progress = builder.run_build(replace(request, cache_cutoff_ms=cutoff_ms))
+        result = [step async for step in progress][-1]
+        assert result.digest, result.error
+        return result.digest
+
+    old = await build(0)
+    cutoff_ms = round(time.time() * 1000)
+    assert old != await build(cutoff_ms) == await build(cutoff_ms)
 
 
 @module_event_loop
