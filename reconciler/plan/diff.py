@@ -87,7 +87,7 @@ class DesiredService(msgspec.Struct, frozen=True):
 
     If `secrets` is None, containers that are kept retain their versions, and new ones get the
     latest. `restart` forces new containers even if nothing else changed, and `is_renewed` a new
-    revision.
+    revision. With `takes_new_image`, a new image ends any manual change except a scaling.
     """
 
     spec: ServiceSpec
@@ -96,6 +96,7 @@ class DesiredService(msgspec.Struct, frozen=True):
     restart: bool = False
     restores_to: str = ""
     is_renewed: bool = False
+    takes_new_image: bool = False
 
 
 class ServiceDiff(msgspec.Struct, frozen=True, kw_only=True):
@@ -327,6 +328,10 @@ def _diff_service(
     committed = (
         "" if discard_hotfix else find_digest_keeping_hotfix(desired.spec, service, owner, state)
     )
+    if desired.takes_new_image:
+        known = (live.digest, find_committed_digest(service, state))
+        if desired.digest not in known:
+            return _diff_keeping_scale(desired, live, state, owner)
     if (committed and committed == desired.digest) or (
         not discard_hotfix and _should_keep_hotfix(desired, service, owner, state)
     ):
@@ -378,6 +383,16 @@ def _diff_service(
     )
 
 
+def _diff_keeping_scale(
+    desired: DesiredService, live: Revision, state: State, owner: str
+) -> ServiceDiff:
+    """Return the diff of a service that gets a rebuilt image, with its running replica count."""
+    spec = replace(desired.spec, replicas=state.specs[live.spec_hash].replicas)
+    changed_by = owner if spec == desired.spec else MANUAL_OWNER
+    scaled = replace(desired, spec=spec, takes_new_image=False)
+    return replace(_diff_service(scaled, state, changed_by, discard_hotfix=True), owner=owner)
+
+
 def _diff_keeping_hotfix(
     desired: DesiredService, service: Service, live: Revision, state: State
 ) -> ServiceDiff:
@@ -389,7 +404,7 @@ def _diff_keeping_hotfix(
     spec = state.specs[live.spec_hash]
     hotfix = DesiredService(spec, live.digest, latest_secret_versions(spec, state))
     diff = _diff_service(hotfix, state, MANUAL_OWNER, discard_hotfix=False)
-    change = _name_manual_change(state, service.name)
+    change = name_manual_change(state, service.name)
     warning = f"{service.name} keeps its {change}, and restarts with the changed secrets"
     return replace(diff, warnings=(*diff.warnings, warning))
 
@@ -476,10 +491,10 @@ def _diff_for_unchanged(
 
 
 def describe_kept_change(state: State, name: str) -> str:
-    return f"{name} keeps its {_name_manual_change(state, name)}: this commit does not change it"
+    return f"{name} keeps its {name_manual_change(state, name)}: this commit does not change it"
 
 
-def _name_manual_change(state: State, name: str) -> str:
+def name_manual_change(state: State, name: str) -> str:
     """Return "rollback" or "hotfix" for a service or task that differs from its source."""
     deploy = None
     if task := state.tasks.get(name):
@@ -518,7 +533,11 @@ def find_committed_digest(workload: Service | Task, state: State) -> str:
         records += workload.revisions
     records += list_released_changes(state)
     key = workload.source_spec_hash
-    return next((item.digest for item in reversed(records) if item.spec_hash == key), "")
+    for item in reversed(records):
+        source_key = item.source_spec_hash if isinstance(item, ServiceChange) else ""
+        if key == (source_key or item.spec_hash):
+            return item.digest
+    return ""
 
 
 def _should_keep_hotfix(

@@ -227,7 +227,7 @@ def _changes_to_service(deploys: Sequence[Deploy], service: str) -> list[Service
     return [
         change
         for deploy in deploys
-        if (change := deploy.find_service_change(service)) is not None and not change.diverged
+        if (change := deploy.find_service_change(service)) is not None and not change.is_outside_git
     ]
 
 
@@ -253,6 +253,11 @@ def _desired_service_for(state: State, service: Service, revision: Revision) -> 
         and get_version(state, revision).has_same_settings(get_version(state, running))
     ):
         spec = live  # at most a neighbour's files differ, so the hold must not cover this service
+    origin = state.deploys.get(revision.deploy)
+    change = origin.find_service_change(service.name) if origin else None
+    committed = state.specs.get(change.source_spec_hash) if change else None
+    if committed and live and live.replicas != spec.replicas:
+        spec = replace(spec, replicas=committed.replicas)  # a rebuild kept a scaling that has ended
     sourced = state.specs.get(service.source_spec_hash)
     release = find_release_history(state, service.owner).live
     if release and (version := release.services.get(service.name)) and version.hotfixes:

@@ -21,6 +21,7 @@ from reconciler.plan.releases.history import (
     is_commit_deploy,
     list_deploys_of_source,
 )
+from reconciler.plan.releases.same_code import as_before_rebuild
 from reconciler.plan.releases.versions import ChangeSet, get_version, list_changes
 from reconciler.plan.stored_reasons import USER_CANCEL_REASON, is_cancelled_by_user
 from reconciler.plan.worker_order import select_waiting_workers
@@ -101,7 +102,7 @@ def _compare_workloads(
             continue
         new = planned.get(name)
         running = state.live_revision(name) or state.tasks.get(name)
-        if new is None or not _is_same_change(state, old, new):
+        if new is None or not _is_same_change(state, cancelled, name, old, new):
             altered.add(name)
         elif (
             new.action == "remove"
@@ -113,11 +114,17 @@ def _compare_workloads(
 
 
 def _is_same_change(
-    state: State, old: ServiceChange | TaskChange, new: ServiceChange | TaskChange
+    state: State,
+    cancelled: Deploy,
+    name: str,
+    old: ServiceChange | TaskChange,
+    new: ServiceChange | TaskChange,
 ) -> bool:
     if "remove" in (old.action, new.action):
         return old.action == new.action
     if old.digest and new.digest:
-        return get_version(state, new).has_same_settings(get_version(state, old))
+        earlier = get_version(state, old)
+        version = as_before_rebuild(state, name, get_version(state, new), earlier, cancelled)
+        return version.has_same_settings(earlier)
     # An image is not built yet, so only the inputs of the builds can be compared.
     return old.spec_hash == new.spec_hash

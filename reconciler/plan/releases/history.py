@@ -337,7 +337,7 @@ class _Replay:
         if is_commit_deploy(deploy, self._source):
             self._add_release(deploy)
         elif is_roll_forward(deploy):
-            self._rolled_forward |= {c.service: c for c in deploy.changes if not c.diverged}
+            self._rolled_forward |= {c.service: c for c in deploy.changes if not c.is_outside_git}
             self._decisive.add(deploy.id)
         elif deploy.origin.kind == "rollback":
             undone = self._undone_rollback
@@ -355,8 +355,10 @@ class _Replay:
             self._decisive.add(deploy.id)
 
     def _add_release(self, deploy: Deploy) -> None:
-        # A change that is `diverged` is a hotfix that the commit keeps.
-        services = {change.service: change for change in deploy.changes if not change.diverged}
+        # A change that is outside git is a hotfix that the commit keeps.
+        services = {
+            change.service: change for change in deploy.changes if not change.is_outside_git
+        }
         # A commit's deploy omits a service that has already rolled forward to the commit's version.
         services = self._rolled_forward | services
         self._rolled_forward = {}
@@ -520,9 +522,9 @@ class _Replay:
                 continue
             hotfixes = old.hotfixes if old else ()
             old = old and old.committed
-            if change.diverged:
+            if change.is_outside_git:
                 new = replace(new, hotfixes=(*hotfixes, deploy.id), overrides=old)
-            is_same = old is not None and not change.diverged and old.is_same_as(new)
+            is_same = old is not None and not change.is_outside_git and old.is_same_as(new)
             result[name] = replace(
                 new,
                 release=old.release if old and is_same else deploy.id,

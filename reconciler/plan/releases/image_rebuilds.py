@@ -68,7 +68,7 @@ def iter_rebuilds_to_store(state: State, deploy: Deploy) -> Iterator[tuple[str, 
         elif predates_rebuild(state, name, change.digest):
             continue
         else:
-            at_ms = _find_rebuild_ms(state, name)
+            at_ms = max(_find_rebuild_ms(state, name), _find_staged_ms(state, image, change.owner))
         if at_ms > _get_stored_rebuild_ms(image, name):
             yield image.digest, WorkloadRebuild(name, at_ms)
 
@@ -106,6 +106,18 @@ def _find_rebuild_ms(state: State, name: str) -> int:
         rebuilt = (image for image in state.images.values() if image.rebuilds)
         return max((_get_stored_rebuild_ms(image, name) for image in rebuilt), default=0)
     return _get_stored_rebuild_ms(state.images[digest], name) if digest in state.images else 0
+
+
+def _find_staged_ms(state: State, image: PushedImage, owner: str) -> int:
+    """Return the time of the earlier stage's rebuild, which is promoted with its image, or 0."""
+    source = state.sources.get(owner)
+    stage = source.gates.after if source and source.gates else ""
+    times = [0]
+    for item in image.rebuilds:
+        workload = state.services.get(item.workload) or state.tasks.get(item.workload)
+        if workload is not None and workload.owner == stage:
+            times.append(item.at_ms)
+    return max(times)
 
 
 def _get_stored_rebuild_ms(image: PushedImage, name: str) -> int:

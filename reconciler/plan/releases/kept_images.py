@@ -15,6 +15,7 @@ from reconciler.fsm.state_records import Deploy, Revision, ServiceChange, Source
 from reconciler.language.spec import ServiceSpec
 from reconciler.plan.releases.history import list_deploys_of_source
 from reconciler.plan.releases.roll_forwards import is_roll_forward, may_migrate_data
+from reconciler.plan.releases.same_code import as_before_rebuild
 from reconciler.plan.releases.versions import WorkloadVersion, get_version
 from reconciler.plan.upgraded_data_advice import advise_on_kept_image, is_older_image
 
@@ -36,7 +37,9 @@ class KeptImage(msgspec.Struct, frozen=True):
         A change with a newer secret does not count, because that secret may fix the failure.
         """
         known = {*self.old.secrets, *(pin for item in self.deploy.changes for pin in item.secrets)}
-        is_same = version.has_same_settings(get_version(state, self.old))
+        old = get_version(state, self.old)
+        version = as_before_rebuild(state, change.service, version, old, self.deploy)
+        is_same = version.has_same_settings(old)
         return change.service == self.live.name and is_same and known.issuperset(change.secrets)
 
     def describe_ways_out(self, state: State, forward: str = "keep that image") -> str:

@@ -43,10 +43,16 @@ def record_spec_hash_from_git(
 
     The hash is later compared with a hotfix (manual change).
     """
-    is_from_source = origin.kind == "git" and change.action != "remove" and not change.diverged
+    is_from_source = origin.kind == "git" and change.action != "remove"
     if not is_from_source or not state.all_nodes_support_format(SOURCE_HASH_FORMAT):
         return change  # an older node would reject the field, which must not block a commit
-    return replace(change, source_spec_hash=change.spec_hash)
+    if not change.diverged:
+        return replace(change, source_spec_hash=change.spec_hash)
+    live = state.live_revision(change.service)
+    if live is None or live.digest == change.digest:
+        return change
+    # The service gets the commit's new image, and keeps only its scaling.
+    return replace(change, source_spec_hash=state.services[change.service].source_spec_hash)
 
 
 async def review_commit(

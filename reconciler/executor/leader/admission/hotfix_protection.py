@@ -27,6 +27,7 @@ from reconciler.plan.releases.hotfixes import (
     join_with_limit,
 )
 from reconciler.plan.releases.next_step import find_branch_head
+from reconciler.plan.releases.same_code import classify_manual_difference
 from reconciler.plan.releases.sync_requests import identify_manual_changes
 from reconciler.plan.tasks import TaskDiff
 
@@ -126,6 +127,13 @@ def _list_diffs_of_hotfixes(
         for name, diff in diffs.items()
         if not diff.diverged and not _is_discarded(request, name)
         if (hotfix := find_running_hotfix(planned.state, name)) and hotfix.record
+        # A rebuild takes nothing from a hotfix that was only an earlier rebuild.
+        if not (
+            request.origin.no_cache
+            and diff.spec
+            and not diff.digest
+            and classify_manual_difference(planned.state, name) == "none"
+        )
     ]
 
 

@@ -6,16 +6,22 @@ digest takes precedence over a newer build, a moved tag and `pull = "always"`.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
+from reconciler.executor.leader.admission.rebuild_decisions import may_reuse_image
+from reconciler.executor.leader.admission.unchanged_builds import ContextComparer
+from reconciler.executor.requests import DeployRequest
 from reconciler.executor.storage.image_and_repository_replication import live_replica_nodes
 from reconciler.fsm.images import WorkloadImage, strip_cluster_registry_prefix
 from reconciler.fsm.images_by_commit import name_in_manifest
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import DeployTrigger
 from reconciler.language.spec import ImageBuildSpec, Workload
+from reconciler.plan.releases.image_rebuilds import describe_image_regression
 from reconciler.plan.releases.tested_commits import find_staged_images
+from reconciler.plan.releases.versions import WorkloadVersion
 
 
 class PromotedImages(NamedTuple):
@@ -24,40 +30,70 @@ class PromotedImages(NamedTuple):
     """
 
     digests: dict[str, str]
-    warnings: tuple[str, ...] = ()
+    reasons: dict[str, str]
+    stage: str = ""
+    problem: str = ""
+
+    def list_warnings(self, overridden: Collection[str], reverted: Mapping[str, str]) -> list[str]:
+        """Return the warnings, given the manual changes that stay, and the reverts' digests."""
+        reasons = {name: text for name, text in self.reasons.items() if name not in overridden}
+        for name, digest in reverted.items():
+            if self.digests.get(name, digest) != digest:
+                reasons[name] = "this commit keeps the image of its rollback"
+        warnings = [
+            f"{name} does not get the image that {self.stage} ran: {reason}"
+            for name, reason in reasons.items()
+        ]
+        return [self.problem] if self.problem else warnings
 
 
-def find_promoted_images(
-    specs: Sequence[Workload], state: State, origin: DeployTrigger
+async def find_promoted_images(
+    specs: Sequence[Workload], state: State, request: DeployRequest, comparer: ContextComparer
 ) -> PromotedImages:
     """Return the images that a commit takes over from the source in its `--after` gate."""
+    origin = request.origin
     source = state.sources.get(origin.source) if origin.kind == "git" and origin.commit else None
     stage = state.sources.get(source.gates.after) if source and source.gates else None
     if stage is None:
-        return PromotedImages({})
+        return PromotedImages({}, {})
     record = find_staged_images(state, stage.name, origin.commit)
     if record is None:
         warning = f"no image is promoted: {stage.name} has no record of running {origin.commit[:7]}"
-        return PromotedImages({}, (warning,) if specs else ())
+        return PromotedImages({}, {}, problem=warning if specs else "")
     by_name = {image.workload: image for image in record.images}
     by_image = {image.image: image for image in record.images}
     digests = {}
-    warnings = []
+    reasons = {}
     for spec in specs:
         staged = by_name.get(name_in_manifest(spec))
         if staged is None or staged.image != spec.image:
             # The names differ if the manifest puts a variable in them.
             staged = by_image.get(spec.image, staged)
-        reason = _find_obstacle(spec, staged, stage.name, state, origin)
+        if staged is not None and await _is_renamed_rebuild(spec, staged, state, comparer):
+            staged = replace(staged, image=spec.image)
+        reason = _find_obstacle(spec, staged, stage.name, state, request)
         if staged is not None and not reason:
             digests[spec.name] = staged.digest
         else:
-            warnings.append(f"{spec.name} does not get the image that {stage.name} ran: {reason}")
-    return PromotedImages(digests, tuple(warnings))
+            reasons[spec.name] = reason
+    return PromotedImages(digests, reasons, stage.name)
+
+
+async def _is_renamed_rebuild(
+    spec: Workload, staged: WorkloadImage, state: State, comparer: ContextComparer
+) -> bool:
+    """Return True if a stage ran a rebuild of a workload's files under an earlier commit's name.
+
+    A scaled service keeps that name through the commits that do not change it.
+    """
+    if spec.build is None or staged.image == spec.image or staged.digest not in state.images:
+        return False
+    is_rebuilt = bool(state.images[staged.digest].rebuilds)
+    return is_rebuilt and await comparer.has_files_of(spec, WorkloadVersion("", staged.digest))
 
 
 def _find_obstacle(
-    spec: Workload, staged: WorkloadImage | None, stage: str, state: State, origin: DeployTrigger
+    spec: Workload, staged: WorkloadImage | None, stage: str, state: State, request: DeployRequest
 ) -> str:
     """Return why a workload cannot use the image `staged` of the earlier stage, or "" if it can."""
     if staged is None:
@@ -67,12 +103,14 @@ def _find_obstacle(
             return f"{stage} ran {'its own build' if staged.build else staged.image}"
         differences = ", ".join(_list_different_inputs(spec.build, staged.build))
         return f"it needs its own build, because these inputs differ: {differences}"
-    if spec.build is not None and origin.no_cache:
+    if spec.build is not None and request.origin.no_cache:
         return "it is built again because of --no-cache"
     if strip_cluster_registry_prefix(spec.image):
         stored = state.images.get(staged.digest)
         if stored is None or not live_replica_nodes(state, stored.nodes):
             return "no available node stores that image"
+    if not may_reuse_image(state, request, spec, staged.digest):
+        return describe_image_regression(state, spec, staged.digest)
     return ""
 
 

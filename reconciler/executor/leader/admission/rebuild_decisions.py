@@ -7,13 +7,14 @@ change without any edit, so they replace no running image by themselves.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from reconciler.executor.leader.admission.image_resolver import (
     ResolveDigest,
     UnsealSecret,
     resolve_current_digests,
 )
+from reconciler.executor.requests import DeployRequest
 from reconciler.executor.storage.image_and_repository_replication import live_replica_nodes
 from reconciler.fsm.image_build_inputs import (
     BUILD_INPUTS_FORMAT,
@@ -29,6 +30,8 @@ from reconciler.fsm.state_records import DeployTrigger
 from reconciler.language.spec import Workload
 from reconciler.oci.build_context import is_outside_context
 from reconciler.oci.image import ImageRef
+from reconciler.plan.releases.image_rebuilds import describe_image_regression
+from reconciler.plan.releases.same_code import find_overridden_version
 from reconciler.versioned_structs import DataFormatRequirement
 
 MAX_ITEMS_IN_WARNING = 3
@@ -55,6 +58,15 @@ def check_nodes_support_build_options(
 def check_nodes_support_no_cache(state: State) -> None:
     """Raise UpgradeRequiredError if a node would ignore `--no-cache`."""
     check_all_nodes_support_format(DataFormatRequirement(BUILD_INPUTS_FORMAT, "--no-cache"), state)
+
+
+def may_reuse_image(state: State, request: DeployRequest, spec: Workload, digest: str) -> bool:
+    """Return True if a request may give a workload an image that is already built."""
+    if request.discard_hotfix or spec.name in request.discards:
+        committed = find_overridden_version(state, spec.name)
+        if committed is not None and committed.digest == digest:
+            return True  # the discard rolls back the hotfix's build too
+    return not describe_image_regression(state, spec, digest)
 
 
 def choose_images_to_rebuild_or_reuse(
@@ -87,8 +99,13 @@ async def outdated_image_reuse_warnings(
     origin: DeployTrigger,
     resolve: ResolveDigest,
     unseal: UnsealSecret,
+    promoted: Collection[str],
+    overridden: Collection[str],
 ) -> tuple[str, ...]:
-    """Return a warning for each built image that is reused although it is, or may be, outdated."""
+    """Return a warning for each built image that is reused although it is, or may be, outdated.
+
+    The workloads in `overridden` keep a rollback or a hotfix, which `--no-cache` would not rebuild.
+    """
     reused = [spec for spec in specs if spec.build is not None and digests[spec.name]]
     current = await resolve_current_digests(
         [
@@ -101,16 +118,33 @@ async def outdated_image_reuse_warnings(
         resolve,
         unseal,
     )
+    command = f"mill git sync {origin.source}" if origin.source else "mill deploy"
     names: dict[str, list[str]] = {}
     for spec in reused:
-        reasons = list(_outdated_reasons(spec, digests[spec.name], state, origin, current))
+        digest = digests[spec.name]
+        reasons = list(_outdated_reasons(spec, digest, state, origin, current))
+        if spec.name not in promoted and _has_newer_build(spec, digest, state):
+            reasons.insert(
+                0, "it keeps its running image, which is not the newest build of these files"
+            )
+        # The stage may have built a promoted image just now.
+        if spec.name not in promoted or digest == workload_image_and_digest(state, spec.name)[1]:
+            reasons += _iter_unchecked_inputs(spec, digest, state)
+        steps = "commit the running version, and run" if spec.name in overridden else "run"
         if reasons:
-            names.setdefault(_join_truncated(reasons, "; "), []).append(spec.name)
-    command = f"mill git sync {origin.source}" if origin.source else "mill deploy"
+            text = f"{_join_truncated(reasons, '; ')}. To rebuild, {steps}: {command} --no-cache"
+            names.setdefault(text, []).append(spec.name)
     return tuple(
         f"{_join_truncated(services, ', ')} {'was' if len(services) == 1 else 'were'} not rebuilt: "
-        f"{reasons}. To rebuild, run: {command} --no-cache"
-        for reasons, services in names.items()
+        + text
+        for text, services in names.items()
+    )
+
+
+def _has_newer_build(spec: Workload, digest: str, state: State) -> bool:
+    name = find_original_build(state, spec.image, digest)
+    return name is None or (
+        spec.image.endswith(f":{name.tag}") and not find_built_image_name(state, spec.image, digest)
     )
 
 
@@ -123,17 +157,11 @@ def _outdated_reasons(
 ) -> Iterator[str]:
     assert spec.build is not None
     name = find_original_build(state, spec.image, digest)
-    if name is None or (
-        spec.image.endswith(f":{name.tag}") and not find_built_image_name(state, spec.image, digest)
-    ):
-        yield "it keeps its running image, which is not the newest build of these files"
     if name is None:
         return
     for secret in secrets_changed_since_build(state, spec.build, name):
         yield f"the build secret {secret} has changed"
     if name.inputs is None:
-        if state.all_nodes_support_format(BUILD_INPUTS_FORMAT):
-            yield "its base images are not recorded, so they may have changed"
         return
     for base in (base for base in name.inputs.bases if "@" not in base.image):
         newest = current[_base_image_with_login(spec, base.image, state)]
@@ -143,7 +171,13 @@ def _outdated_reasons(
             yield f"the base image {base.image} has changed"
     if name.inputs.commit and origin.commit not in ("", name.inputs.commit):
         yield f"its SOURCE_COMMIT is still {name.inputs.commit[:7]}"
-    if name.inputs.downloads:
+
+
+def _iter_unchecked_inputs(spec: Workload, digest: str, state: State) -> Iterator[str]:
+    name = find_original_build(state, spec.image, digest)
+    if name and name.inputs is None and state.all_nodes_support_format(BUILD_INPUTS_FORMAT):
+        yield "its base images are not recorded, so they may have changed"
+    if name and name.inputs and name.inputs.downloads:
         yield "its Dockerfile adds a URL, whose content may have changed"
 
 

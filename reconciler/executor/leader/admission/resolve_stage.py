@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from functools import partial
 from typing import NamedTuple, TypeVar
 
 from reconciler.errors import Unavailable
@@ -18,6 +19,10 @@ from reconciler.executor.leader.admission.image_resolver import (
     moved_tag_warnings,
     resolve_images,
 )
+from reconciler.executor.leader.admission.kept_changes import (
+    find_kept_changes,
+    with_rolled_back_secrets,
+)
 from reconciler.executor.leader.admission.log_exports import list_log_export_warnings
 from reconciler.executor.leader.admission.manifest_checks import (
     missing_certificate_warnings,
@@ -29,6 +34,7 @@ from reconciler.executor.leader.admission.manifest_checks import (
 from reconciler.executor.leader.admission.production_host_warnings import production_host_warnings
 from reconciler.executor.leader.admission.rebuild_decisions import (
     choose_images_to_rebuild_or_reuse,
+    may_reuse_image,
     outdated_image_reuse_warnings,
 )
 from reconciler.executor.leader.admission.shared_forward_auth import shared_auth_service_warnings
@@ -39,9 +45,11 @@ from reconciler.executor.leader.admission.stage_types import (
     SubmittedManifest,
 )
 from reconciler.executor.leader.admission.unchanged_builds import (
+    ContextComparer,
     find_unchanged_builds,
     with_earlier_context,
 )
+from reconciler.fsm.image_build_inputs import workload_image_and_digest
 from reconciler.fsm.state import State
 from reconciler.language.cache_control import list_shared_cache_warnings
 from reconciler.language.spec import Workload
@@ -55,6 +63,8 @@ from reconciler.plan.diff import (
     new_seccomp_profile_warning,
     with_default_seccomp_profile,
 )
+from reconciler.plan.releases.image_rebuilds import predates_rebuild
+from reconciler.plan.releases.same_code import describe_unpatched
 from reconciler.plan.releases.versions import WorkloadVersion
 from reconciler.plan.tasks import DesiredTask
 from reconciler.plan.upgrades import find_kept_digests
@@ -82,13 +92,15 @@ async def resolve(
         warnings += await moved_tag_warnings(
             restarted, state, dependencies.resolve, dependencies.unseal, is_restart=True
         )
+        if intent.origin.kind == "rollback":
+            warnings += _list_undone_rebuilds([*intent.services, *intent.tasks], state)
         return ResolvedDeploy(intent, state, tuple(warnings), intent.services, intent.tasks)
     manifest = intent.manifest
     declared = intent.manifest.reading.manifest
     unseal = None if manifest.request.is_untrusted else dependencies.unseal
     ingress_warnings = _check_ingress(manifest, deploy, dependencies)
     kept = find_kept_digests(intent.specs, state)
-    digests, image_warnings, looked_up, promoted, earlier = await _choose_images(
+    digests, image_warnings, looked_up, promoted, earlier, renewable = await _choose_images(
         manifest, deploy, dependencies, built_digests, kept
     )
     images = dependencies.image_volumes
@@ -104,12 +116,21 @@ async def resolve(
         directories = running.get(live_revision_image_digest(state, spec.name), ())
         warnings += data_hidden_by_new_volume_warnings(spec, directories, state)
     services = [
-        DesiredService(_with_defaults(spec, digests, earlier, state), digests[spec.name])
+        DesiredService(
+            _with_defaults(spec, digests, earlier, state),
+            digests[spec.name],
+            takes_new_image=spec.name in renewable,
+        )
         for spec in declared.services
     ]
     services = with_declared_secret_versions(services, intent.secrets, state)
+    services = [with_rolled_back_secrets(item, state, manifest.request) for item in services]
     tasks = [
-        DesiredTask(_with_defaults(task, digests, earlier, state), digests[task.name])
+        DesiredTask(
+            _with_defaults(task, digests, earlier, state),
+            digests[task.name],
+            replaces_hotfix=task.name in renewable,
+        )
         for task in declared.tasks
     ]
     for workload in (*(item.spec for item in services), *(item.spec for item in tasks)):
@@ -118,6 +139,17 @@ async def resolve(
     return ResolvedDeploy(
         intent, state, tuple(warnings), services, tasks, looked_up, promoted, frozenset(kept)
     )
+
+
+def _list_undone_rebuilds(
+    restored: Sequence[DesiredService | DesiredTask], state: State
+) -> list[str]:
+    return [
+        f"{item.spec.name} returns to an image that predates its rebuild with --no-cache, and "
+        "may lack a patch or have an old build secret"
+        for item in restored
+        if predates_rebuild(state, item.spec.name, item.digest)
+    ]
 
 
 def _with_defaults(
@@ -156,6 +188,7 @@ class _ChosenImages(NamedTuple):
     promoted: frozenset[str]
     earlier: dict[str, WorkloadVersion]
     """For a manual deploy, the version whose image each workload keeps."""
+    renewable: set[str]
 
 
 async def _choose_images(
@@ -172,7 +205,8 @@ async def _choose_images(
     lookup = dependencies.resolve
     unseal = dependencies.unseal
     origin = request.origin
-    promoted = find_promoted_images(specs, state, origin)
+    comparer = ContextComparer(state, request, dependencies)
+    promoted = await find_promoted_images(specs, state, request, comparer)
     unpromoted = [spec for spec in specs if spec.name not in promoted.digests]
     resolved = await resolve_images(
         unpromoted,
@@ -183,16 +217,24 @@ async def _choose_images(
         kept_digests=kept_digests,
     )
     rebuilt = images_to_rebuild_for_changed_secrets(unpromoted, deploy.intent.secrets)
-    unchanged = await find_unchanged_builds(
-        specs, {*promoted.digests, *rebuilt}, state, request, dependencies
-    )
+    comparable = [spec for spec in specs if spec.name not in rebuilt]
+    kept = await find_kept_changes(comparable, promoted.digests, state, request, comparer)
+    may_reuse = partial(may_reuse_image, state, request)
+    decided = {*promoted.digests, *rebuilt, *kept.overridden, *kept.reverted}
+    unchanged = await find_unchanged_builds(specs, decided, state, request, comparer, may_reuse)
+    refused = [
+        spec.name for spec in unpromoted if not may_reuse(spec, resolved.digests.get(spec.name, ""))
+    ]
     digests = (
         resolved.digests
+        | dict.fromkeys(refused, "")
         | promoted.digests
         | {name: version.digest for name, version in unchanged.items()}
         | choose_images_to_rebuild_or_reuse(unpromoted, state, origin)
         | rebuilt
         | {spec.name: built_digests[spec.image] for spec in specs if spec.image in built_digests}
+        | kept.overridden
+        | kept.reverted
     )
     # A commit keeps its own image names, by which the next stage finds the images.
     earlier = {
@@ -200,13 +242,23 @@ async def _choose_images(
         for name, version in unchanged.items()
         if origin.kind != "git" and version.digest == digests[name]
     }
-    warnings = [*promoted.warnings, *resolved.warnings]
+    warnings = [*promoted.list_warnings(kept.overridden, kept.reverted), *resolved.warnings]
+    warnings += [
+        describe_unpatched(state, name)
+        for name, digest in kept.overridden.items()
+        if origin.no_cache or promoted.digests.get(name, digest) != digest
+    ]
     if request.is_untrusted:
         for failure in resolved.unresolved:
             digests.setdefault(failure.service, "")
             warnings.append(f"cannot resolve image {failure.image}: {failure.reason}")
         return _ChosenImages(
-            digests, warnings, resolved.looked_up, frozenset(promoted.digests), earlier
+            digests,
+            warnings,
+            resolved.looked_up,
+            frozenset(promoted.digests),
+            earlier,
+            kept.renewable,
         )
     unresolved = resolved.unresolved
     if origin.kind == "git" and unresolved and not any(image.is_final for image in unresolved):
@@ -218,10 +270,13 @@ async def _choose_images(
         warnings += await moved_tag_warnings(
             specs, state, lookup, unseal, kept_digests=kept_digests
         )
-    reused = [spec for spec in unpromoted if spec.image not in built_digests]
-    warnings += await outdated_image_reuse_warnings(reused, digests, state, origin, lookup, unseal)
+    reused = [spec for spec in specs if spec.image not in built_digests]
+    running = {name: workload_image_and_digest(state, name)[1] for name in kept.overridden}
+    warnings += await outdated_image_reuse_warnings(
+        reused, digests | running, state, origin, lookup, unseal, promoted.digests, kept.overridden
+    )
     return _ChosenImages(
-        digests, warnings, resolved.looked_up, frozenset(promoted.digests), earlier
+        digests, warnings, resolved.looked_up, frozenset(promoted.digests), earlier, kept.renewable
     )
 
 

@@ -8,7 +8,7 @@ reused only if its name is the same.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import NamedTuple, TypeVar
 
 import structlog
@@ -26,8 +26,8 @@ from reconciler.fsm.state import State
 from reconciler.language.build_block import built_image_name
 from reconciler.language.spec import Workload
 from reconciler.oci.build_reads import ContextTree
-from reconciler.plan.diff import find_committed_digest
 from reconciler.plan.releases.recorded_digests import iter_attempted_versions
+from reconciler.plan.releases.same_code import find_overridden_version, find_running_version
 from reconciler.plan.releases.versions import WorkloadVersion, get_version
 
 log = structlog.get_logger()
@@ -43,16 +43,51 @@ class _Candidate(NamedTuple):
     reads: BuildReads
 
 
+class ContextComparer:
+    """Compares a request's build contexts with earlier builds, and lists each at most once."""
+
+    def __init__(
+        self, state: State, request: DeployRequest, dependencies: AdmissionDependencies
+    ) -> None:
+        self._state = state
+        self._request = request
+        self._dependencies = dependencies
+        self._files: dict[str, dict[str, tuple[int, str]]] = {}
+
+    async def has_files_of(self, spec: Workload, version: WorkloadVersion) -> bool:
+        """Return True if a workload's build would read the same as the build of `version`."""
+        assert spec.build is not None
+        if version.spec is not None and version.spec.image == spec.image:
+            return True
+        records = list_build_records(self._state, spec.build, version.digest)
+        if not records or not self._state.all_nodes_support_format(UNCHANGED_BUILDS_FORMAT):
+            return False
+        builds = [_Candidate(version, record.reads) for record in records]
+        return bool(await self.match(spec.build.content, {spec.name: builds}))
+
+    async def match(
+        self, content: str, candidates: Mapping[str, Sequence[_Candidate]]
+    ) -> dict[str, WorkloadVersion]:
+        """Map each workload to its first candidate whose files are unchanged in a context."""
+        if content not in self._files:
+            self._files[content] = await _list_files(
+                content, self._state, self._request, self._dependencies
+            )
+        files = self._files[content]
+        return await asyncio.to_thread(_match_candidates, candidates, files) if files else {}
+
+
 async def find_unchanged_builds(
     specs: Sequence[Workload],
     decided: Collection[str],
     state: State,
     request: DeployRequest,
-    dependencies: AdmissionDependencies,
+    comparer: ContextComparer,
+    may_reuse: Callable[[Workload, str], bool],
 ) -> dict[str, WorkloadVersion]:
     """Map each workload that needs no build to the earlier version whose image it gets.
 
-    The workloads in `decided` are left out.
+    The workloads in `decided` are left out. `may_reuse` checks a digest for a workload.
     """
     if request.origin.no_cache or not state.all_nodes_support_format(UNCHANGED_BUILDS_FORMAT):
         return {}
@@ -62,7 +97,7 @@ async def find_unchanged_builds(
             by_context.setdefault(spec.build.content, []).append(spec)
     unchanged = {}
     for content, group in by_context.items():
-        candidates = _list_candidates(group, state, request)
+        candidates = _list_candidates(group, state, request, may_reuse)
         pending = {}
         for spec in group:
             if spec.name in decided or not candidates.get(spec.name):
@@ -72,8 +107,8 @@ async def find_unchanged_builds(
                 unchanged[spec.name] = first
             else:
                 pending[spec.name] = candidates[spec.name]
-        if pending and (files := await _list_files(content, state, request, dependencies)):
-            unchanged |= await asyncio.to_thread(_match_candidates, pending, files)
+        if pending:
+            unchanged |= await comparer.match(content, pending)
     return unchanged
 
 
@@ -94,7 +129,10 @@ def with_earlier_context(spec: _Spec, version: WorkloadVersion | None) -> _Spec:
 
 
 def _list_candidates(
-    specs: Sequence[Workload], state: State, request: DeployRequest
+    specs: Sequence[Workload],
+    state: State,
+    request: DeployRequest,
+    may_reuse: Callable[[Workload, str], bool],
 ) -> dict[str, list[_Candidate]]:
     """Return the builds that each workload of one context could keep, best first."""
     # A context contains the files that are visible to any of its Dockerfiles. If it has only one
@@ -118,6 +156,7 @@ def _list_candidates(
             if is_shared or not record.reads.is_whole_context
             if live_replica_nodes(state, state.images[version.digest].nodes)
             if version in own or not secrets_changed_since_build(state, spec.build, record.name)
+            if may_reuse(spec, version.digest)
         ]
     return candidates
 
@@ -127,15 +166,8 @@ def _list_own_versions(name: str, state: State, request: DeployRequest) -> list[
 
     A commit prefers the latter: with that image, it leaves the rollback or the hotfix in place.
     """
-    running = state.live_revision(name) or state.tasks.get(name)
-    if running is None:
-        return []
-    versions = [get_version(state, running)]
-    workload = state.tasks.get(name) or state.services[name]
-    if workload.diverged:
-        key = workload.source_spec_hash
-        spec = state.specs.get(key) or state.task_specs.get(key)
-        versions.append(WorkloadVersion(key, find_committed_digest(workload, state), spec))
+    own = (find_running_version(state, name), find_overridden_version(state, name))
+    versions = list(filter(None, own))
     return versions[::-1] if request.origin.kind == "git" else versions
 
 

@@ -36,6 +36,7 @@ from reconciler.plan.releases.next_step import (
     find_branch_head,
     would_resume_deploy_rolled_back_head,
 )
+from reconciler.plan.releases.same_code import describe_rebuild
 from reconciler.plan.releases.sync_requests import SyncOptions, identify_manual_changes
 from reconciler.util.containment import map_contained
 
@@ -113,6 +114,10 @@ async def sync_source(ctx: RequestContext, call: calls.SyncSource) -> GitSourceR
     if call.discard_hotfix:
         options = replace(options, discarded_changes=changes)
     outcome = ""
+    if call.no_cache:
+        state = ctx.local_cluster_state
+        notes = describe_rebuild(state, source.name, discards_hotfixes=call.discard_hotfix)
+        outcome = "; ".join(notes)
     if is_only_discard and changes:
         outcome = await _discard_hotfixes(ctx, source.name, options, commit)
     else:

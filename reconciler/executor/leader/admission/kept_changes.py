@@ -1,0 +1,162 @@
+"""Decide by files and settings which of a user's changes a commit leaves in place.
+
+This precedes the choice of images, because a rebuild changes every digest.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from reconciler.executor.leader.admission.unchanged_builds import ContextComparer
+from reconciler.executor.requests import DeployRequest
+from reconciler.fsm.image_build_inputs import hash_build_settings
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Source
+from reconciler.language.spec import Workload
+from reconciler.plan.declared_secrets import keep_rolled_back_secrets_out
+from reconciler.plan.diff import DesiredService, is_same_declared_spec, latest_secret_versions
+from reconciler.plan.releases.history import find_release_history
+from reconciler.plan.releases.hotfixes import find_running_hotfix
+from reconciler.plan.releases.image_rebuilds import is_rebuilt_since
+from reconciler.plan.releases.same_code import (
+    classify_manual_difference,
+    find_overridden_version,
+    find_running_version,
+    has_settings_of,
+)
+from reconciler.plan.releases.status import find_live_commit
+from reconciler.plan.releases.versions import WorkloadVersion
+from reconciler.plan.same_version import normalize_spec
+
+
+class KeptChanges(NamedTuple):
+    """The built workloads whose manual change decides what a commit deploys.
+
+    - `overridden`: the committed digest of each rollback or hotfix that stays. With that digest,
+      the plan leaves the workload as it runs.
+    - `reverted`: the running digest of each rollback that the commit adopts.
+    - `renewable`: the workloads that take a rebuilt image, since at most their scale differs.
+    """
+
+    overridden: dict[str, str]
+    reverted: dict[str, str]
+    renewable: set[str]
+
+
+async def find_kept_changes(
+    specs: Sequence[Workload],
+    promoted: Mapping[str, str],
+    state: State,
+    request: DeployRequest,
+    comparer: ContextComparer,
+) -> KeptChanges:
+    """Compare a commit with its source's manual changes. `promoted` has the stage's digests."""
+    kept = KeptChanges({}, {}, set())
+    origin = request.origin
+    source = state.sources.get(origin.source)
+    if origin.kind != "git" or source is None or request.discard_hotfix:
+        return kept
+    reverts = {}
+    for spec in specs:
+        name = spec.name
+        committed = find_overridden_version(state, name)
+        running = find_running_version(state, name)
+        if spec.build is None or committed is None or running is None:
+            continue
+        if spec.pull == "always" and not (origin.no_cache or name in promoted):
+            continue
+        is_live = origin.commit == find_live_commit(state, source)
+        if name not in request.replaced_changes and await _is_unchanged(
+            spec, committed, comparer, is_live_commit=is_live
+        ):
+            difference = classify_manual_difference(state, name)
+            if difference == "code":
+                kept.overridden[name] = committed.digest
+            elif origin.no_cache or name in promoted:
+                kept.renewable.add(name)
+        elif (
+            not origin.no_cache
+            and _has_running_settings(spec, state)
+            and await comparer.has_files_of(spec, running)
+        ):
+            reverts[name] = running.digest
+    is_hold_reverted = _is_hold_reverted(source, specs, reverts, state)
+    for name, digest in reverts.items():
+        if source.hold and name in source.hold.services:
+            is_adopted = is_hold_reverted
+        else:
+            is_adopted = name not in request.replaced_changes and _is_rollback_past_rebuild(
+                state, name, digest, promoted.get(name, "")
+            )
+        if is_adopted and digest in state.images:
+            kept.reverted[name] = digest
+    return kept
+
+
+async def _is_unchanged(
+    spec: Workload, committed: WorkloadVersion, comparer: ContextComparer, *, is_live_commit: bool
+) -> bool:
+    """Return True if a commit has the files and settings of a workload's last committed version."""
+    build = committed.spec.build if committed.spec else None
+    if not (committed.digest and build and spec.build and has_settings_of(spec, committed.spec)):
+        return False
+    # The live commit has left the change in place once, which needs no record of the build.
+    if is_live_commit and hash_build_settings(build) == hash_build_settings(spec.build):
+        return True
+    return await comparer.has_files_of(spec, committed)
+
+
+def _has_running_settings(spec: Workload, state: State) -> bool:
+    running = find_running_version(state, spec.name)
+    if running is None or running.spec is None:
+        return False
+    return is_same_declared_spec(normalize_spec(spec), normalize_spec(running.spec))
+
+
+def _is_rollback_past_rebuild(state: State, name: str, running: str, staged: str) -> bool:
+    """Return True if a rollback's image predates a rebuild of the workload or of its stage."""
+    committed = find_overridden_version(state, name)
+    if committed is None or find_running_hotfix(state, name):
+        return False
+    if classify_manual_difference(state, name) != "code":
+        return False
+    return any(is_rebuilt_since(state, digest, running) for digest in (committed.digest, staged))
+
+
+def _is_hold_reverted(
+    source: Source, specs: Sequence[Workload], reverts: Mapping[str, str], state: State
+) -> bool:
+    """Return True if a commit reverts all files and settings that a hold's rollback has undone.
+
+    If the rollback has only undone a rebuild, there is nothing to revert.
+    """
+    undone = {
+        name
+        for name in (source.hold.services if source.hold else ())
+        if not (running := find_running_version(state, name))
+        or (classify_manual_difference(state, name) != "none" and not running.runs_only_in_deploys)
+    }
+    return bool(undone) and all(
+        spec.name in reverts if spec.build else _has_running_settings(spec, state)
+        for spec in specs
+        if spec.name in undone
+    )
+
+
+def with_rolled_back_secrets(
+    desired: DesiredService, state: State, request: DeployRequest
+) -> DesiredService:
+    """Keep a rebuild, which counts as a retry, from undoing a user's rollback of a secret."""
+    name = desired.spec.name
+    if not request.origin.no_cache or request.discard_hotfix or name in request.replaced_changes:
+        return desired
+    rollbacks = find_release_history(state, request.origin.source).rolled_back_secrets.values()
+    if not any(name in item.services for item in rollbacks):
+        return desired
+    if find_overridden_version(state, name) and not desired.takes_new_image:
+        return desired
+    latest = latest_secret_versions(desired.spec, state)
+    return replace(desired, secrets=keep_rolled_back_secrets_out(state, name, latest))

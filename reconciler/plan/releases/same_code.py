@@ -1,0 +1,125 @@
+"""Compare built versions by their files and settings, which a rebuild does not change. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Literal
+
+from msgspec.structs import replace
+
+from reconciler.fsm.deploy_ids import deploy_order
+from reconciler.fsm.images_by_commit import list_later_stages
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Deploy
+from reconciler.fsm.successfully_deployed_commits import list_workloads_with_hotfix
+from reconciler.language.spec import ServiceSpec, Workload
+from reconciler.plan.diff import find_committed_digest, is_same_declared_spec, name_manual_change
+from reconciler.plan.releases.history import find_release_history
+from reconciler.plan.releases.hotfixes import find_running_hotfix
+from reconciler.plan.releases.image_rebuilds import is_rebuilt_since
+from reconciler.plan.releases.versions import WorkloadVersion, get_version
+from reconciler.plan.same_version import without_build_inputs
+
+ManualDifference = Literal["none", "scale", "code"]
+"""How a workload differs from git, apart from its digest. `code` is a rollback or a hotfix."""
+
+
+def find_running_version(state: State, name: str) -> WorkloadVersion | None:
+    running = state.live_revision(name) or state.tasks.get(name)
+    return get_version(state, running) if running else None
+
+
+def find_overridden_version(state: State, name: str) -> WorkloadVersion | None:
+    """Return a workload's last committed version, if a user has changed the workload since."""
+    workload = state.tasks.get(name) or state.services.get(name)
+    if workload is None or not workload.diverged:
+        return None
+    key = workload.source_spec_hash
+    spec = state.specs.get(key) or state.task_specs.get(key)
+    return WorkloadVersion(key, find_committed_digest(workload, state), spec)
+
+
+def has_settings_of(spec: Workload, other: Workload | None) -> bool:
+    """Return True if two specs differ at most in the inputs of their builds."""
+    return other is not None and is_same_declared_spec(
+        without_build_inputs(spec), without_build_inputs(other)
+    )
+
+
+def have_same_files(state: State, first: WorkloadVersion, second: WorkloadVersion) -> bool:
+    """Return True if two images are known to be built from the same files and build settings."""
+    return not _identify_files(state, first).isdisjoint(_identify_files(state, second))
+
+
+def _identify_files(state: State, version: WorkloadVersion) -> set[str]:
+    keys = {version.digest}
+    if version.spec is not None and version.spec.build is not None:
+        keys.add(version.spec.image)
+    if image := state.images.get(version.digest):
+        for reads in (record.reads for record in image.build_records):
+            keys.add(f"{reads.settings_hash} {reads.definition_hash} {reads.sources_hash}")
+    return keys - {""}
+
+
+def classify_manual_difference(state: State, name: str) -> ManualDifference:
+    committed = find_overridden_version(state, name)
+    running = find_running_version(state, name)
+    if committed is None or running is None or running.spec is None:
+        return "none"
+    if not have_same_files(state, running, committed):
+        return "code"
+    if has_settings_of(running.spec, committed.spec):
+        return "none"
+    if (
+        isinstance(running.spec, ServiceSpec)
+        and isinstance(committed.spec, ServiceSpec)
+        and has_settings_of(replace(running.spec, replicas=committed.spec.replicas), committed.spec)
+        and not find_running_hotfix(state, name)
+    ):
+        return "scale"
+    return "code"
+
+
+def as_before_rebuild(
+    state: State, name: str, version: WorkloadVersion, failed: WorkloadVersion, deploy: Deploy
+) -> WorkloadVersion:
+    """Return `version` with the digest that `deploy` failed with, if it only rebuilds that image.
+
+    If the same files and settings run, or have run since, only the image was at fault. Its rebuild
+    is then a new version.
+    """
+    if not is_rebuilt_since(state, version.digest, failed.digest):
+        return version
+    if version.spec_hash != failed.spec_hash and not have_same_files(state, version, failed):
+        return version
+    working = [
+        release.workloads.get(name)
+        for release in find_release_history(state, deploy.origin.source).commit_releases
+        if release.state != "rolled_back" and deploy_order(release.deploy) > deploy_order(deploy)
+    ]
+    for other in filter(None, (find_running_version(state, name), *working)):
+        rebuilt = replace(other, digest=version.digest)
+        if have_same_files(state, other, version) and rebuilt.is_same_as(version):
+            return version
+    return replace(version, digest=failed.digest)
+
+
+def describe_unpatched(state: State, name: str) -> str:
+    return f"{name} keeps its {name_manual_change(state, name)} and is not rebuilt"
+
+
+def describe_rebuild(state: State, source: str, *, discards_hotfixes: bool) -> Iterator[str]:
+    """Yield the workloads that a source's `--no-cache` leaves out, and the stages that follow."""
+    if not discards_hotfixes:
+        yield from _describe_unpatched_workloads(state, source)
+    for stage in list_later_stages(state, source):
+        yield f"the rebuilt images are promoted to {stage.name} with the next commit"
+        yield from _describe_unpatched_workloads(state, stage.name)
+
+
+def _describe_unpatched_workloads(state: State, source: str) -> Iterator[str]:
+    for name in list_workloads_with_hotfix(state, source):
+        committed = find_overridden_version(state, name)
+        is_built = committed and committed.spec and committed.spec.build
+        if is_built and classify_manual_difference(state, name) == "code":
+            yield f"{describe_unpatched(state, name)} until a commit changes it"
