@@ -205,3 +205,12 @@ def test_all_replicas_return_after_a_power_cut(blog: Blog, is_undoing: bool) -> 
     blog.wait_for(NEW, NEW)
     blog.stack.cluster.loop.run(blog.stack.cluster.reboot())
     blog.wait_for(*[OLD if is_undoing else NEW] * 3)
+
+
+def test_last_healthy_new_replica_is_not_stopped_for_the_old_version(blog: Blog) -> None:
+    fail_neighbour_after_all_are_replaced(blog)
+    for node in ("node-2", "node-3"):
+        blog.stack.cluster.power_off(node)
+    blog.stack.cluster.wait(45)
+    assert blog.get_last_deploy()["outcome"] == "rolling_back"
+    assert blog.list_serving() == [NEW]

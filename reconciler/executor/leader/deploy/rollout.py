@@ -811,7 +811,7 @@ class ServiceRollout(msgspec.Struct, frozen=True):
             vacated = self.ctx.current_deploy_record.vacated
             slot = next((n for name, n in vacated if name == service and n in slots), None)
             if slot is None and is_recorded_health_confirmed(state, self.ctx.agents, service):
-                slot = select_slot_to_stop(state.active_allocs_of_service(service), slots)
+                slot = select_slot_to_stop(list(state.active_allocs_of_service(service)), slots)
             if slot is not None and await self.stop_old_allocs_in_slots([slot]):
                 return slot
             await self.ctx.agents.wait_for_change(state, next_report, POLL_INTERVAL_S)

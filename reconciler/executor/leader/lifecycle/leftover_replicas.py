@@ -38,7 +38,7 @@ def find_leftover_in_the_way(state: State, agents: AgentPool, service: str) -> A
     if deploy is not None and deploy.outcome == "running" and not deploy.committed:
         return None  # that deploy replaces the leftovers itself
     leftover = select_leftover_to_stop(
-        state.active_allocs_of_service(service), list_leftover_replicas(state, service)
+        list(state.active_allocs_of_service(service)), list_leftover_replicas(state, service)
     )
     revision = state.live_revision(service)
     if not (leftover and revision and is_recorded_health_confirmed(state, agents, service)):
