@@ -389,6 +389,8 @@ class Allocation(
     standby_secrets: tuple[PinnedSecretVersion, ...] = added_in_format(16, ())
     stop_verdict: StopVerdict | None = ignorable_by_older_nodes(None)
     unhealthy_routing: UnhealthyRouting = ignorable_by_older_nodes("")
+    oom_killed_ms: int = ignorable_by_older_nodes(0)
+    """When it last failed or restarted because an OOM kill had ended its container, or 0."""
 
     @property
     def is_unknown(self) -> bool:

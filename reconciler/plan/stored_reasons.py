@@ -43,11 +43,6 @@ def is_own_failure(reason: str) -> bool:
     return reason.startswith(("unhealthy: ", "exited with code ", "was killed"))
 
 
-def is_oom_kill(reason: str) -> bool:
-    """Return True if an allocation's event says that the kernel has killed one of its processes."""
-    return "killed: out of memory" in reason
-
-
 def is_probe_failure(reason: str) -> bool:
     """Return True if a reason from `describe_alloc_failure` is a failed health check."""
     return reason.startswith("unhealthy: ")

@@ -107,7 +107,7 @@ def test_outcome_names_a_killed_version_and_its_advice_releases(
         oom_victims.add(old)
     if old_victim == "main process":
         runtime.by_alloc[old].mark_exited(ContainerExit(137, oom=True))
-        stack.cluster.wait(1.5)
+        stack.wait_until(lambda: old in list_allocs(), "the old replica has restarted")
     oom_victims.add(new)
     runtime.by_alloc[new].mark_exited(ContainerExit(137, oom=True))
     stack.settle()

@@ -303,9 +303,8 @@ async def start_container(
                 at=container_id,
             )
         if yields_memory:
-            mark_disposable(
-                pid
-            )  # before the program runs, so that all its processes inherit the score
+            # The program has not run yet, so all its processes inherit the score.
+            mark_disposable(pid)
         await client.call_ignoring_cancellation(
             grpc_methods.TASK_START, pb.StartRequest(container_id=container_id)
         )

@@ -16,7 +16,6 @@ from reconciler.fsm.events import ClusterEventData
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Allocation, Deploy, DeployFailure
 from reconciler.plan.releases.migrations import describe_killed_version
-from reconciler.plan.stored_reasons import is_oom_kill
 
 
 def add_advice_on_full_node(
@@ -56,13 +55,13 @@ def make_killed_version_warnings(
     killed_ids = {
         event.data.subject
         for event in state.events_after(deploy_number(deploy.id))
-        if isinstance(event.data, ClusterEventData) and is_oom_kill(event.data.message)
+        if isinstance(event.data, ClusterEventData) and event.data.kind == "oom_killed"
     }
 
     def was_killed(alloc: Allocation) -> bool:
-        report = _find_report(agents, alloc)  # it may have no event yet
+        report = _find_report(agents, alloc)  # the kill may not be recorded yet
         is_reported = report is not None and (report.oom or report.oom_kills > alloc.oom_kills)
-        return is_reported or alloc.id in killed_ids
+        return is_reported or alloc.id in killed_ids or alloc.oom_killed_ms >= deploy.started_ms
 
     for change in deploy.changes:
         name = change.service

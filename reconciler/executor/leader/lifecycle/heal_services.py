@@ -310,7 +310,9 @@ class AllocHealingController(msgspec.Struct):
         elif alloc.status == "healthy" and current in ("sick", "ended"):
             # Remove it from the routes first, unless it is busy.
             reason = self._failure_reason(alloc, report)
-            await self._set_status(alloc, "running", reason, routing or None)
+            await self._set_status(
+                alloc, "running", reason, routing or None, was_oom_killed=report.oom
+            )
         elif (
             alloc.status == "healthy"
             and current in ("coming", "up")
@@ -358,6 +360,8 @@ class AllocHealingController(msgspec.Struct):
         status: AllocStatus,
         reason: str = "",
         routing: UnhealthyRouting | None = None,
+        *,
+        was_oom_killed: bool = False,
     ) -> None:
         await self.ledger.propose_command(
             c.SetAllocStatus(
@@ -367,6 +371,7 @@ class AllocHealingController(msgspec.Struct):
                 reason=reason,
                 is_failure=is_program_failure(reason),
                 unhealthy_routing=routing,
+                was_oom_killed=was_oom_killed,
             )
         )
 
@@ -412,6 +417,7 @@ class AllocHealingController(msgspec.Struct):
                 reason=reason,
                 exit_code=report.exit_code,
                 restarts=alloc.restarts + 1,
+                was_oom_killed=report.oom,
                 # If the container had served, its failure was counted when it left the routes.
                 is_failure=is_program_failure(reason) and not has_served_since_start(alloc),
                 failed_starts=count_failed_starts(
