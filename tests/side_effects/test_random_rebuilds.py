@@ -16,7 +16,7 @@ from tests.side_effects.rebuild_oracle import Image, RebuildOracle
 
 pytestmark = pytest.mark.slow
 
-SEEDS = [0, 1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 24))]
+SEEDS = [pytest.param(seed, marks=() if seed in (2, 5) else pytest.mark.soak) for seed in range(24)]
 
 
 class SimulatedTeam(Monorepo):

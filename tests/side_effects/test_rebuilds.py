@@ -7,10 +7,11 @@ import asyncio
 import pytest
 
 from reconciler.executor.agent.container_runtime_interface import ContainerStartError
+from reconciler.executor.builds.builder import BuildProgress
 from reconciler.executor.leader.control_loops import trim_history_command
 from reconciler.executor.rpc.messages import StartRequest
 from tests.releases.forge import SOPS_FILES
-from tests.releases.runtime import FIRST_KEY, OTHER_KEY
+from tests.releases.runtime import FIRST_KEY, OTHER_KEY, make_built_digest
 from tests.side_effects.monorepo import BASE, FILES, Monorepo
 
 pytestmark = pytest.mark.slow
@@ -266,3 +267,65 @@ def test_second_rebuild_of_staging_replaces_one_that_failed_in_production(repo: 
         repo.rebuild("staging")
         repo.commit(docs=docs)
         assert repo.show_source()["status"] == ("failing" if failing else "synced")
+
+
+@pytest.mark.parametrize("doubt", ["no record", "pull", "whole context"])
+def test_rebuild_leaves_a_rollback_of_an_image_that_is_not_kept(
+    undeployed: Monorepo, doubt: str
+) -> None:
+    repo = undeployed
+    repo.reports_reads = doubt != "no record"
+    if doubt == "pull":
+        repo.edit("shop/web.mill", "port", 'pull = "always"; port')
+    if doubt == "whole context":
+        repo.write({"shop/api.mill": "", "shop/web/Dockerfile.dockerignore": ""})
+    repo.push("Change the build")
+    repo.add_source("prod")
+    good = repo.list_images("web")
+    repo.commit(web="bad")
+    repo.run("mill rollback web --yes")
+    assert "web keeps its rollback" in repo.rebuild()
+    assert "web keeps its rollback and is not rebuilt" in repo.run("mill deploy-show")
+    assert repo.list_images("web") == good
+
+
+def test_advice_for_an_unpatched_rollback_patches_it(repo: Monorepo) -> None:
+    repo.add_staging()
+    repo.commit(web="bad")
+    repo.run("mill rollback web --yes")
+    repo.registry.move_tags()
+    repo.rebuild("staging")
+    repo.commit(docs="v2")
+    advice = "To rebuild, commit the running version, and run: mill git sync prod --no-cache"
+    assert advice in repo.run("mill deploy-show")
+    with repo.expect_work("web-staging", "web-staging"):
+        repo.commit(web="v1")
+    assert "this commit keeps the image of its rollback" in repo.run("mill deploy-show")
+    with repo.expect_work("api web", "api migrate web"):
+        repo.rebuild()
+
+
+def test_rebuild_of_a_commit_that_changes_a_hotfix_replaces_it(repo: Monorepo) -> None:
+    repo.change(web="fixed")
+    repo.run("mill deploy")
+    repo.change(web="v2")
+    repo.push("Change web")
+    repo.rebuild()
+    assert repo.list_images("web")[0].endswith("-v2")
+
+
+def test_watch_ends_a_rebuild_and_keeps_the_scale(repo: Monorepo) -> None:
+    repo.edit("shop/web.mill", "port", 'watch = "1m"; watch_errors = 5; port')
+    repo.commit()
+    repo.run("mill scale web=2")
+    old = repo.list_images("web")
+    repo.registry.build = lambda request: BuildProgress(
+        digest=make_built_digest(request.service + "-500")
+    )
+    repo.rebuild()
+    repo.cluster.has_traffic = True
+    repo.cluster.wait(90.0)
+    with repo.expect_work():
+        repo.commit(docs="v2")
+    assert repo.show_source()["applied"] == repo.live
+    assert repo.list_images("web") == old

@@ -20,6 +20,7 @@ from reconciler.fsm.images import BuildInputs, BuildReads
 from reconciler.fsm.state import State
 from tests.releases.incident_site import BUSY, HEALTH_PATH_FAILS, running_site
 from tests.releases.ordinary_stack import running_stack
+from tests.side_effects.monorepo import Monorepo
 from tests.side_effects.outside import make_digest
 from tests.side_effects.world import REPOSITORY, World
 from tests.upgrade.versions import (
@@ -251,6 +252,13 @@ def test_release_of_an_earlier_commit_keeps_the_way_back(tmp_path: Path) -> None
         stack.settle()
         state = stack.cluster.processes[stack.cluster.log.leader].node.ledger.state
     assert replay_in_release(tmp_path, LAST_RELEASE_COMMIT, stack.cluster, state) == []
+
+
+def test_rebuild_keeps_the_way_back(repo: Monorepo, tmp_path: Path) -> None:
+    repo.run("mill scale web=2")
+    repo.rebuild()
+    repo.commit(api="v2")
+    assert replay_in_release(tmp_path, LAST_RELEASE_COMMIT, repo.cluster, repo.state) == []
 
 
 def test_incidents_keep_the_way_back(tmp_path: Path) -> None:
