@@ -113,7 +113,9 @@ class _ProbeSocket(socket.socket):
 
 
 @contextlib.contextmanager
-def running_site(directory: Path, settings: str = "", health: str = "") -> Iterator[Site]:
+def running_site(
+    directory: Path, settings: str = "", health: str = "", watch: str = "60s"
+) -> Iterator[Site]:
     """Yield a site that runs `v1`. `settings` and `health` are further attributes of `web`."""
     site = Site()
     get_target = _FaultyRuntime.get_health_probe_target
@@ -139,7 +141,9 @@ def running_site(directory: Path, settings: str = "", health: str = "") -> Itera
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(_FaultyRuntime, "get_health_probe_target", get_target_with_alloc)
         patch.setattr(StoryEventLoop, "sock_recv", receive)
-        with running_stack(directory, files={"app.mill": app.replace('"20s"', '"60s"')}) as stack:
+        with running_stack(
+            directory, files={"app.mill": app.replace('"20s"', f'"{watch}"')}
+        ) as stack:
             site.stack = stack
             stack.cluster.has_traffic = False
             stack.cluster.loop.start_in(None, site.send_requests())

@@ -365,3 +365,20 @@ def test_rollback_that_has_begun_goes_on_when_the_new_version_serves_a_request(
         wait_for_watch(site)
         site.stack.settle()
         assert set(site.list_containers().values()) == {"v1"}
+
+
+def test_slow_probes_of_a_model_keep_a_release_but_a_hang_without_traffic_does_not(
+    tmp_path: Path,
+) -> None:
+    with running_site(tmp_path, NO_STANDBY, 'timeout = "1m"', watch="4m") as site:
+        site.rate = 0
+        site.release("v2")
+        site.behaviours["v2"] = Behaviour(probe_delay_s=50)
+        site.wait(190)
+        assert site.stack.is_serving("web", "v2")
+        site.behaviours["v2"] = FROZEN
+        site.wait(200)
+        site.stack.wait_until(lambda: "v1" in site.list_containers().values(), "v1 starts")
+        site.stack.settle()
+        assert set(site.list_containers().values()) == {"v1"}
+        assert "raise its health `timeout`" in str(site.stack.show())
