@@ -17,10 +17,15 @@ from reconciler.oci.image import UnusableImageError, parse_image_or_artifact_man
 
 _EPOCH_ARG = "SOURCE_DATE_EPOCH"
 """With this argument, BuildKit replaces the times in the history."""
+_REPEATED_STEPS = ("RUN", "COPY", "ADD")
+"""The steps that `--no-cache` runs again. The layer of a `WORKDIR` stays cached."""
+_PADDING_COMMENT = "buildkit.exporter.image.v0"
 
 
 class _HistoryEntry(msgspec.Struct):
     created: datetime | None = None
+    created_by: str = ""
+    comment: str = ""
     empty_layer: bool = False
 
 
@@ -64,4 +69,10 @@ async def _list_times_of_own_layers(job: BuildJob, digest: str) -> list[datetime
             if layers[: len(base)] == base:
                 inherited = max(inherited, len(base))
     entries = [entry for entry in config.history or () if not entry.empty_layer]
-    return [entry.created for entry in entries[inherited:] if entry.created]
+    # If the base image has no history, BuildKit pads the end. The times still follow the layers.
+    steps = [entry.created_by for entry in entries if entry.comment != _PADDING_COMMENT]
+    return [
+        entry.created
+        for entry, step in zip(reversed(entries[inherited:]), reversed(steps), strict=False)
+        if entry.created and step.startswith(_REPEATED_STEPS)
+    ]

@@ -969,6 +969,8 @@ async def test_no_cache_repeats_steps_and_inputs_are_reported(
     "steps",
     [
         "RUN {random}\nCOPY line /",
+        "COPY <<END /text\nwords\nEND\nCOPY none* /\nFROM images.mill/base:v1 AS first\nARG A=1\n"
+        "COPY --link none* /\nRUN {random}\nFROM first\nWORKDIR /last\nCOPY --from=0 /text .",
         "WORKDIR /app\nCOPY --link line .\nRUN {random}\nRUN true\nADD line other\nENV A=1",
         "COPY line /\nRUN {random}\nFROM scratch\nWORKDIR /made\nCOPY --link --from=0 /id /",
     ],
