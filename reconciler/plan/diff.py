@@ -329,9 +329,13 @@ def _diff_service(
         "" if discard_hotfix else find_digest_keeping_hotfix(desired.spec, service, owner, state)
     )
     if desired.takes_new_image:
-        known = (live.digest, find_committed_digest(service, state))
-        if desired.digest not in known:
+        committed_digest = find_committed_digest(service, state)
+        if desired.digest not in (live.digest, committed_digest):
             return _diff_keeping_scale(desired, live, state, owner)
+        if desired.spec.replicas != state.specs[live.spec_hash].replicas:
+            desired = replace(
+                desired, digest=committed_digest
+            )  # with this image, the scaling stays
     if (committed and committed == desired.digest) or (
         not discard_hotfix and _should_keep_hotfix(desired, service, owner, state)
     ):

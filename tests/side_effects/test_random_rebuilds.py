@@ -16,7 +16,9 @@ from tests.side_effects.rebuild_oracle import Image, RebuildOracle
 
 pytestmark = pytest.mark.slow
 
-SEEDS = [pytest.param(seed, marks=() if seed in (2, 5) else pytest.mark.soak) for seed in range(24)]
+SEEDS = [
+    pytest.param(seed, marks=() if seed in (2, 17) else pytest.mark.soak) for seed in range(24)
+]
 
 
 class SimulatedTeam(Monorepo):
