@@ -11,7 +11,7 @@ from reconciler.ledger.certificate_cache import CertificateWithHosts
 # Assign certificates to the filter chains of the TLS listeners.
 #
 # A dedicated chain is best, because changing it affects only connections to its own hosts. But each
-# chain costs Envoy half a megabyte, and 0.1 ms per listener change. So with more than 64
+# chain costs Envoy over 100 KB, and 0.1 ms per listener change. So with more than 64
 # certificates they share chains, and Envoy picks the certificate that matches the host.
 
 MAX_DEDICATED_CHAINS = 64
