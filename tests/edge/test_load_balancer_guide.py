@@ -127,7 +127,8 @@ async def test_quiet_websocket_outlasts_the_balancers_default_timeout(
     async with run_balancer(kind, web, tmp_path, behind_cdn=False) as balancer:
         reader, writer = await asyncio.open_connection(balancer.address, balancer.http_port)
         with contextlib.closing(writer):
-            upgrade = "Upgrade: websocket\r\nConnection: upgrade"
+            # For `websocket`, HAProxy would check the handshake's key, which the backend ignores.
+            upgrade = "Upgrade: tcp\r\nConnection: upgrade"
             writer.write(f"GET / HTTP/1.1\r\nHost: {HOST}\r\n{upgrade}\r\n\r\n".encode())
             assert b" 101 " in await reader.readuntil(b"\r\n\r\n")
             with pytest.raises(TimeoutError):
