@@ -2,16 +2,63 @@
 
 from __future__ import annotations
 
+import asyncio
+import re
 from pathlib import Path
 
 import pytest
 
+from reconciler.api.calls.deploys import CancelDeploy
 from reconciler.api.types.sources import AddSourceRequest
 from tests.end_to_end.conftest import EndToEndCluster, eventually
 from tests.git.push_cluster import init_clone
 from tests.images.build import push_image, server_image
+from tests.images.fake_registry import serve_fake_registry
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(300)]
+
+
+async def test_push_through_a_follower_says_what_it_waits_for(
+    cluster: EndToEndCluster, tmp_path: Path
+) -> None:
+    app = await init_clone(tmp_path / "app")
+    async with cluster.client() as client:
+        await client.add_source(AddSourceRequest(name="slow", url="mill://slow"))
+        leader = (await client.status()).leader
+    follower = next(name for name in cluster.dev.node_names if name != leader)
+    url = cluster.dev.api_url(follower).replace("://", f"://x:{cluster.bootstrap.token}@")
+    pushes = []
+
+    async def push_until(image: str, memory: str, pattern: str) -> re.Match[str]:
+        await app.commit(app=f'service "slow" {{ image = "{image}"; memory = "{memory}" }}')
+        pushes.append(await app.spawn("git", "push", f"{url}/git/slow.git", "main"))
+        output = ""
+        while not (match := re.search(pattern, output)):
+            line = await asyncio.wait_for(pushes[-1].stdout.readline(), 90)
+            assert line, output
+            output += line.decode()
+        return match
+
+    with serve_fake_registry() as registry:
+        image = server_image("stalled")
+        registry.add_image("v1", image)
+        registry.add_image("v2", good := server_image("fetched"))
+        registry.stalled.update(image.blobs.keys() - good.blobs.keys())
+        name = f"{registry.host}/slow"
+        try:
+            await push_until(f"{name}:v1", "900G", "slow is waiting: .*memory")
+            await push_until(f"{name}:v1", "64M", rf"pulling {name}:v1 on node-\d: [\d.]+ of ")
+            ahead = await push_until(f"{name}:v2", "64M", r"is waiting: .*mill cancel (d-\d+)")
+            async with cluster.client() as client:
+                await client.call(CancelDeploy(ahead[1]))
+            output, _ = await pushes[-1].communicate()
+            assert b"deployed (" in output
+        finally:
+            registry.stalled.clear()
+            async with cluster.client() as client:
+                await client.remove_source("slow", prune=True)
+            for push in pushes:
+                await push.communicate()
 
 
 async def test_push_is_deployed_when_receiving_node_dies(

@@ -38,6 +38,7 @@ class FakeHttpRegistry:
     `blob_store_url`: if set, blob requests are redirected there.
     `tampered`: digests that are served with one byte changed.
     `truncate_at`: digests whose download aborts once, after this many bytes.
+    `stalled`: digests whose download does not start until they are removed from this set.
     `statuses`: statuses for the next requests, by path suffix.
     `log`: the method, path and Range of each request.
     """
@@ -52,6 +53,7 @@ class FakeHttpRegistry:
     url: str = ""
     tampered: set[str] = field(default_factory=set)
     truncate_at: dict[str, int] = field(default_factory=dict)
+    stalled: set[str] = field(default_factory=set)
     statuses: dict[str, list[int]] = field(default_factory=dict)
     tokens: set[str] = field(default_factory=set)
     log: list[tuple[str, str, str]] = field(default_factory=list)
@@ -101,6 +103,8 @@ class FakeHttpRegistry:
         if rejection := self._rejection_for(request):
             return rejection
         digest = request.path_params["digest"]
+        while digest in self.stalled and not await request.is_disconnected():
+            await asyncio.sleep(0.1)
         if self.blob_store_url:
             return RedirectResponse(f"{self.blob_store_url}{request.url.path}?signed=1")
         if digest not in self._blobs:
