@@ -11,7 +11,12 @@ from typing import TYPE_CHECKING, Annotated, Literal
 import msgspec
 
 from reconciler.errors import Conflict, MillError, Unprocessable
-from reconciler.fsm.events import BuildFinishedEvent, BuildOutputEvent, BuildStartedEvent
+from reconciler.fsm.events import (
+    BuildFinishedEvent,
+    BuildOutputEvent,
+    BuildStartedEvent,
+    DeployWarningEvent,
+)
 from reconciler.fsm.state_records import DeployFailure, DeployTrigger, GateVerdict
 from reconciler.language.spec import Strategy
 
@@ -175,7 +180,9 @@ class DeployQueued(msgspec.Struct, frozen=True, tag_field="phase", tag="waiting"
     reason: str
 
 
-PreDeployMessage = DeployQueued | BuildStartedEvent | BuildOutputEvent | BuildFinishedEvent
+PreDeployMessage = (
+    DeployQueued | BuildStartedEvent | BuildOutputEvent | BuildFinishedEvent | DeployWarningEvent
+)
 """A progress message for a client whose deploy is still queued or building."""
 
 

@@ -177,7 +177,17 @@ class BuildSandbox:
         self._firewall_rules: tuple[str, ...] = ()
         self._active_builds = 0
         self._restart_lock = asyncio.Lock()
+        self._mount_path: Path | None = None
         self.resets = 0
+
+    def is_over_cache_limit(self) -> bool:
+        """Return True if the running sandbox's disk holds more than the cache may keep."""
+        if self._mount_path is None:
+            return False
+        try:
+            return shutil.disk_usage(self._mount_path).used > self.disk.cache_bytes
+        except OSError:  # BuildKit has just ended
+            return False
 
     async def ensure_started(self) -> None:
         """Start BuildKit if it is not running, without waiting until it is ready."""
@@ -342,6 +352,7 @@ class BuildSandbox:
                             f"cannot start BuildKit: {self._last_output_line()}", is_external=True
                         )
                     await asyncio.sleep(0.01)
+            self._mount_path = Path(f"/proc/{process.pid}/root/build/mnt")
             yield process
         except TimeoutError as error:
             raise BuildEnvironmentError(
@@ -359,10 +370,12 @@ class BuildSandbox:
     def _write_settings(self, group: str, apparmor: str) -> None:
         (self._work_dir / "mnt").mkdir(parents=True, mode=0o700)
         (self._work_dir / "resolv.conf").write_text(f"nameserver {DNS_SERVER}\n")
-        cache_bytes = self.disk.file.stat().st_size * MAX_CACHE_PERCENT // 100
         (self._work_dir / "buildkitd.toml").write_text(
             _CONFIG_TEMPLATE.format(
-                group=group, expiry_h=CACHE_EXPIRY_DAYS * 24, kept=cache_bytes, apparmor=apparmor
+                group=group,
+                expiry_h=CACHE_EXPIRY_DAYS * 24,
+                kept=self.disk.cache_bytes,
+                apparmor=apparmor,
             )
         )
 
@@ -505,6 +518,27 @@ class BuildDisk:
     def is_small(self) -> bool:
         """Whether lack of space on the machine made the last disk smaller than SMALL_DISK_BYTES."""
         return self._last_size_bytes < min(SMALL_DISK_BYTES, self._size_bytes)
+
+    @property
+    def cache_bytes(self) -> int:
+        """The size above which BuildKit removes cached steps."""
+        return self._last_size_bytes * MAX_CACHE_PERCENT // 100
+
+    def describe_outgrown_cache(self, service: str, needed_bytes: int) -> str:
+        """Return a warning if the cache cannot keep all steps of a build, or ""."""
+        if needed_bytes <= self.cache_bytes:
+            return ""
+        advice = "make the image smaller, or build it elsewhere"
+        if self._last_size_bytes < self._size_bytes:
+            advice = (
+                "make the image smaller, or enlarge that node's disk and then run: "
+                "mill images prune --build-cache"
+            )
+        return (
+            f"the build of {service} needs {format_approximate_size(needed_bytes)}, but the build "
+            f"cache on {self._node} keeps only {format_approximate_size(self.cache_bytes)}, so "
+            f"later builds repeat its steps; {advice}"
+        )
 
     def describe_size(self) -> str:
         """Say how much room the last build had, and how to get more."""

@@ -43,13 +43,18 @@ from reconciler.executor.leader.nodes.cluster_faults import (
     describe_builder_fault,
 )
 from reconciler.executor.leader.suspect_nodes import MAX_FAILED_NODES
-from reconciler.executor.requests import PreDeployBuildFailedError
+from reconciler.executor.requests import PreDeployBuildFailedError, PreDeployMessage
 from reconciler.executor.rpc.peer_client import PeerClient
 from reconciler.executor.storage.image_push import ClusterImageRegistry
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_images import images_still_to_build
 from reconciler.fsm.declared_secrets import state_with_deploys_secret_versions
-from reconciler.fsm.events import BuildFinishedEvent, BuildOutputEvent, BuildStartedEvent
+from reconciler.fsm.events import (
+    BuildFinishedEvent,
+    BuildOutputEvent,
+    BuildStartedEvent,
+    DeployWarningEvent,
+)
 from reconciler.fsm.image_build_inputs import (
     BUILD_INPUTS_FORMAT,
     current_build_secret_versions,
@@ -66,6 +71,7 @@ from reconciler.fsm.state_records import (
 )
 from reconciler.language.spec import ImageBuildSpec, Workload
 from reconciler.ledger.replicated_state import Ledger
+from reconciler.plan.diff import KEPT_HOTFIX_FORMAT
 from reconciler.plan.drain import draining_nodes
 from reconciler.plan.drain_during_build import iter_commands_for_drains, revise_placement
 from reconciler.plan.releases.delayed_retry import list_failed_attempts
@@ -169,6 +175,11 @@ class BuildCoordinator(msgspec.Struct, frozen=True):
             )
             async with plan_lock:
                 await ctx.try_propose_command(command)
+                if built.warning and ctx.ledger.state.all_nodes_support_format(KEPT_HOTFIX_FORMAT):
+                    # The plan's warnings are announced later, which would repeat a WarnDeploy.
+                    warnings = (*ctx.current_deploy_record.warnings, built.warning)
+                    revision = c.ReviseDeploy(ctx.deploy_id, (), (), warnings=warnings)
+                    await ctx.try_propose_command(revision)
 
     async def build_before_deploy(
         self,
@@ -177,7 +188,7 @@ class BuildCoordinator(msgspec.Struct, frozen=True):
         term: int,
         spec: Workload,
         origin: DeployTrigger,
-        on_progress: Callable[[BuildStartedEvent | BuildOutputEvent | BuildFinishedEvent], None],
+        on_progress: Callable[[PreDeployMessage], None],
         build_id: str,
     ) -> str:
         """Build an image before its deploy exists, so that it blocks no other deploy, and return
@@ -213,6 +224,8 @@ class BuildCoordinator(msgspec.Struct, frozen=True):
             raise PreDeployBuildFailedError(failed.failure) from failed
         assert built is not None, "nobody else has it built"
         on_progress(BuildFinishedEvent(spec.name, built.elapsed_ms / 1000))
+        if built.warning:
+            on_progress(DeployWarningEvent(built.warning))
         return built.digest
 
 
@@ -278,6 +291,7 @@ def revise_deploy_command_after_builds(
 class _FinishedBuild(msgspec.Struct, frozen=True):
     digest: str
     elapsed_ms: int
+    warning: str
 
 
 class _SentContext(msgspec.Struct, frozen=True):
@@ -388,7 +402,9 @@ class _ImageBuild(msgspec.Struct, frozen=True):
             await self._record_login_registries(last_step.asked)
             await self._record_inputs(last_step, versions, rebuild_started_ms)
             return _FinishedBuild(
-                last_step.digest, round((asyncio.get_running_loop().time() - started_at) * 1000)
+                last_step.digest,
+                round((asyncio.get_running_loop().time() - started_at) * 1000),
+                last_step.warning,
             )
         log.warning(
             "build_failed",

@@ -1395,3 +1395,20 @@ async def test_namespace_argument_divides_a_stacks_mounts_and_selects_no_others(
         page = await project.build(stack, "b1", BUILDKIT_CACHE_MOUNT_NS=namespace_name)
         assert page.startswith("b ")
     assert (await project.build("prod", "c1")).startswith("ac ")
+
+
+@module_event_loop
+async def test_only_a_build_that_outgrows_the_cache_by_itself_warns(
+    fresh_builder: ImageBuilder, tmp_path: Path
+) -> None:
+    async def build(*sizes_mib: int) -> str:
+        steps = (f"RUN busybox dd if=/dev/zero of=/{n} bs=1M count={n}\n" for n in sizes_mib)
+        dockerfile = "FROM images.mill/base:v1\n" + "".join(steps)
+        step, output = await build_dockerfile(fresh_builder, tmp_path / "app", dockerfile)
+        assert step.digest, (step.error, output)
+        return step.warning
+
+    assert await build(95) == ""
+    assert "but the build cache on node-1 keeps only " in await build(95, 94)
+    await fresh_builder.delete_build_cache()
+    assert await build(95) == await build(94) == ""

@@ -152,6 +152,26 @@ class VertexWarning(_message.Message):
     short: bytes
     def __init__(self, vertex: _Optional[str] = ..., short: _Optional[bytes] = ...) -> None: ...
 
+class DiskUsageResponse(_message.Message):
+    __slots__ = ("record",)
+    RECORD_FIELD_NUMBER: _ClassVar[int]
+    record: _containers.RepeatedCompositeFieldContainer[UsageRecord]
+    def __init__(self, record: _Optional[_Iterable[_Union[UsageRecord, _Mapping]]] = ...) -> None: ...
+
+class UsageRecord(_message.Message):
+    __slots__ = ("ID", "InUse", "Size", "LastUsedAt", "Parents")
+    ID_FIELD_NUMBER: _ClassVar[int]
+    INUSE_FIELD_NUMBER: _ClassVar[int]
+    SIZE_FIELD_NUMBER: _ClassVar[int]
+    LASTUSEDAT_FIELD_NUMBER: _ClassVar[int]
+    PARENTS_FIELD_NUMBER: _ClassVar[int]
+    ID: str
+    InUse: bool
+    Size: int
+    LastUsedAt: _timestamp_pb2.Timestamp
+    Parents: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, ID: _Optional[str] = ..., InUse: _Optional[bool] = ..., Size: _Optional[int] = ..., LastUsedAt: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., Parents: _Optional[_Iterable[str]] = ...) -> None: ...
+
 class BytesMessage(_message.Message):
     __slots__ = ("data",)
     DATA_FIELD_NUMBER: _ClassVar[int]
