@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import re
+import signal
 from pathlib import Path
 
 import pytest
@@ -139,7 +141,7 @@ async def test_new_replica_is_first_victim_until_the_switch_despite_an_agent_res
                     break
         assert list_scores() == [500, 500, 1000, 1000]
         new_pids = list_server_pids(cluster) - old_pids
-        await cluster.dev.kill_node("node-1")
+        os.kill(cluster.pid("node-1"), signal.SIGKILL)
         await eventually(lambda: try_start_node(cluster, "node-1"))
         await eventually(lambda: list_scores() == [500, 500], 120)
         assert list_server_pids(cluster) == new_pids
