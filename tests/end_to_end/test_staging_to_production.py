@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import re
-import shlex
 import shutil
-from collections.abc import Iterator
-from dataclasses import dataclass
 from pathlib import Path
 
 import httpx
@@ -16,14 +12,15 @@ import pytest
 
 from reconciler.api.calls.plans import PlanSourceRollback
 from reconciler.api.calls.releases import ListReleases
-from tests.end_to_end.conftest import EndToEndCluster, eventually
+from tests.end_to_end.conftest import EndToEndCluster
+from tests.end_to_end.gitea_team import Team, gitea
 from tests.end_to_end.task_helpers import run_mill
 from tests.git.git_fixtures import GitWorkTree, git
 from tests.git.helpers import EXAMPLE_REPO_DIR
-from tests.images.build import push_image, server_image
 from tests.images.compile import compile_server
-from tests.support.gitea import USER, Gitea, running_gitea
+from tests.support.gitea import USER, Gitea
 
+__all__ = ["gitea"]
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(600), pytest.mark.slow]
 
 CHECK = "mill / manifests (push)"
@@ -36,90 +33,6 @@ BUILT_SERVICE = """service "docs" {
 }"""
 """The example has only images from a registry, and a built one is promoted too."""
 DOCKERFILE = 'FROM scratch\nCOPY --chmod=755 server /server\nENTRYPOINT ["/server"]\n'
-WAIT_TIMEOUT_S = 120.0
-
-
-@pytest.fixture
-def gitea() -> Iterator[Gitea]:
-    with running_gitea() as running:
-        yield running
-
-
-@dataclass
-class Team:
-    """The users of one repository: they push to Gitea, run `mill`, and look at the results."""
-
-    cluster: EndToEndCluster
-    gitea: Gitea
-    clone: GitWorkTree
-    url: str
-
-    async def mill(self, command: str) -> str:
-        """Run a command that must succeed, and print its output for `pytest -s`."""
-        code, stdout, stderr = await run_mill(self.cluster, *shlex.split(command))
-        print(f"$ mill {command}\n{stdout}{stderr}")
-        assert code == 0, stdout + stderr
-        return stdout
-
-    async def add_source(self, name: str, options: str) -> None:
-        """Add a source with a webhook."""
-        added = await self.mill(
-            f"--json git add {name} {self.url} --secret-ref forge.token --forge gitea "
-            f"--forge-token forge.token --var registry={self.cluster.registry}/shop "
-            f"--var watch=2s {options}"
-        )
-        hook_url = f"http://127.0.0.1:{self.cluster.http_port()}/.well-known/mill/hooks/{name}"
-        self.gitea.add_webhook("app", hook_url, json.loads(added)["webhook_secret"])
-
-    def publish_image(self, name: str, tag: str, version: str) -> str:
-        registry = f"http://{self.cluster.registry}"
-        return push_image(registry, f"shop/{name}", tag, server_image(version, NAME=name))
-
-    async def push(self, ref: str = "main") -> str:
-        remote = self.gitea.add_credentials(self.url)
-        await asyncio.to_thread(git, self.clone.directory, "push", "-q", remote, ref)
-        return self.clone.head()
-
-    async def wait_for_status(
-        self,
-        commit: str,
-        source: str,
-        state: str,
-        *,
-        having: str = "",
-        lacking: tuple[str, ...] = (),
-    ) -> None:
-        """Wait until Gitea shows this status for the commit, with a matching description."""
-        statuses: dict[str, tuple[str, str]] = {}
-
-        async def is_shown() -> bool:
-            statuses.update(await asyncio.to_thread(self.gitea.read_statuses, "app", commit))
-            shown, text = statuses.get(f"mill/{source}", ("", ""))
-            return shown == state and having in text and not any(word in text for word in lacking)
-
-        try:
-            await eventually(is_shown, WAIT_TIMEOUT_S)
-        except (AssertionError, TimeoutError):
-            await self.mill(f"git show {source}")
-            raise
-        finally:
-            print(f"statuses of {commit[:7]}: {statuses}")
-
-    async def read_digests(self, suffix: str = "") -> dict[str, str]:
-        async with self.cluster.client() as client:
-            names = ("api", "docs", "web", "worker")
-            return {name: (await client.service(name + suffix)).digest for name in names}
-
-    async def expect_version(self, host: str, version: str) -> None:
-        url = f"http://127.0.0.1:{self.cluster.http_port('node-2')}/"
-        async with httpx.AsyncClient(trust_env=False, verify=False) as client:
-            response = await client.get(url, headers={"host": host})
-        assert f" version={version} " in response.text
-
-    async def count_builds(self) -> int:
-        async with self.cluster.client() as client:
-            events = (await client.events(limit=10_000)).events
-        return sum(row.data.get("phase") == "building" for row in events)
 
 
 async def test_commit_goes_through_staging_checks_and_approval_to_production_and_back(

@@ -1,4 +1,4 @@
-"""The gate `--checks` against a real Gitea, with this module in the place of its Actions runner.
+"""The gate `--checks` against a real Gitea, with a stand-in for its Actions runner.
 
 python -m tests.git.real_gitea_checks
 """
@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import base64
 import secrets
-from typing import Any
 
 import httpx
 from msgspec.structs import replace
@@ -17,40 +16,15 @@ from reconciler.fsm.state_records import GitTag, Source
 from reconciler.git.forges.commit_status_reporter import CommitStatus, send_status_once
 from reconciler.git.forges.forge_checks import CheckResults, ChecksUnavailable, read_checks
 from tests.support.gitea import USER, Gitea, running_gitea
+from tests.support.gitea_runner import TIMEOUT_S, Runner
 
-TIMEOUT_S = 120
-_STEPS = "runs-on: any, steps: [{run: 'true'}]"
+_STEPS = "runs-on: ubuntu-latest, steps: [{run: 'true'}]"
 WORKFLOW = f"""
 on: push
 jobs:
   build: {{{_STEPS}}}
   test: {{needs: build, {_STEPS}}}
 """
-
-
-class Runner:
-    """Takes jobs from Gitea over the runner's protocol, and ends them with a given result."""
-
-    def __init__(self, gitea: Gitea) -> None:
-        self._url = f"{gitea.url}/api/actions/runner.v1.RunnerService"
-        self._headers: dict[str, str] = {}
-        token = gitea.call("POST", f"repos/{USER}/app/actions/runners/registration-token")["token"]
-        runner = self._call("Register", name="runner", token=token, labels=["any"])["runner"]
-        self._headers = {"x-runner-uuid": runner["uuid"], "x-runner-token": runner["token"]}
-
-    def _call(self, method: str, **body: object) -> Any:
-        url = f"{self._url}/{method}"
-        response = httpx.post(url, json=body, headers=self._headers, timeout=30, trust_env=False)
-        assert response.is_success, response.text
-        return response.json()
-
-    async def run_job(self, ref: str, result: str) -> None:
-        """Wait for the next job, which must be for `ref`, and end it."""
-        async with asyncio.timeout(TIMEOUT_S):
-            while not (task := self._call("FetchTask").get("task")):
-                await asyncio.sleep(0.2)
-        assert task["context"]["ref_name"] == ref, task["context"]
-        self._call("UpdateTask", state={"id": task["id"], "result": f"RESULT_{result}"})
 
 
 def create_collaborator_token(gitea: Gitea) -> str:

@@ -72,7 +72,7 @@ class Gitea:
             verify=False,  # plain HTTP; loading the root certificates is slow
         )
         assert response.is_success, response.text
-        return response.json()
+        return response.json() if response.content else None
 
     def create_private_repository(self, name: str) -> str:
         """Create an empty repository, and return its URL."""
