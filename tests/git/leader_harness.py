@@ -123,7 +123,7 @@ def create_leader(
             counting_poll,
             executor.start,
             SECRETS.get,
-            gate_readers=ReleaseGateDependencies(poller),
+            gate_readers=ReleaseGateDependencies(poller, list_commits=poller.list_commits_between),
             tag_poller=TagPoller(ledger, poller),
         ),
     )

@@ -105,6 +105,24 @@ async def test_earlier_commit_is_approved_across_an_outage_and_a_leader_change(
         assert leader.app_source.applied == good
 
 
+@pytest.mark.parametrize("approval", [False, True])
+async def test_approved_commit_gives_way_to_a_revert_that_awaits_its_checks(
+    leader: LeaderHarness, repository: GitWorkTree, forge: FakeForge, approval: bool
+) -> None:
+    gates = replace(CHECKS, approval=approval, window="0 0 29 2 *")
+    running = await start_gated(leader, repository, forge, gates)
+    bad = repository.commit({"web.mill": "v2"})
+    forge.report_check(bad, "test", "success")
+    await wait_until_gated(leader, bad, "waiting: the deploy window")
+    if approval:
+        await leader.ledger.propose_command(c.ApproveCommit("app", bad, "ada"))
+    revert = repository.commit({"web.mill": "v1"}, f"revert {bad}")
+    await leader.wait_until(lambda _: find_branch_head(leader.app_source) == revert)
+    await set_gates(leader, replace(gates, window=""))
+    await wait_until_gated(leader, revert, "not been reported yet")
+    assert leader.app_source.applied == (running if approval else bad)
+
+
 async def test_after_promotes_the_newest_commit_that_has_passed_its_checks_too(
     leader: LeaderHarness, repository: GitWorkTree, forge: FakeForge
 ) -> None:

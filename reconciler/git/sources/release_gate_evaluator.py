@@ -314,7 +314,13 @@ class ReleaseGateEvaluator:
         problem = await self._find_history_problem(source, commit, head)
         if isinstance(problem, RepositoryUnreachable):
             return problem
-        return CommitPromotionCandidate(head, "" if problem else commit)
+        if problem:
+            return CommitPromotionCandidate(head)
+        assert source.gates is not None
+        has_revert = source.gates.approval and await self._has_revert(source, commit, head)
+        if isinstance(has_revert, RepositoryUnreachable):
+            return has_revert
+        return CommitPromotionCandidate(head, "" if has_revert else commit)
 
     async def _find_passed_commit(self, source: Source, commits: Sequence[str], head: str) -> str:
         """Return the first of `commits` whose checks have passed, or ""."""

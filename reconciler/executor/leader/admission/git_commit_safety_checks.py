@@ -19,6 +19,7 @@ from reconciler.executor.requests import DeployRequest
 from reconciler.fsm.source_deploy_holds import SOURCE_STATE_FORMAT
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployTrigger, Obstacle, ServiceChange, Source
+from reconciler.git.revert_messages import is_revert_message
 from reconciler.plan.plan_json import RolledBackPlan
 from reconciler.plan.releases.cancellations import describe_returning_changes
 from reconciler.plan.releases.history import find_release_history
@@ -85,7 +86,7 @@ async def review_commit(
         plan=planned.plan,
         hotfixes=[missing for missing in planned.missing_hotfixes if missing.is_held],
         # Other commits are not built to find out, because each would leave a failed deploy.
-        may_build_revert=can_review_builds and origin.subject.startswith("Revert"),
+        may_build_revert=can_review_builds and is_revert_message(origin.subject),
         may_build_hotfix=can_review_builds and planned.may_build_hotfix,
         found=found,
     )

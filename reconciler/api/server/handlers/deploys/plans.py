@@ -245,7 +245,7 @@ async def plan_source_commit(
     return DeployPlanResponse(
         index=state.index,
         commit=fetched.sha,
-        next_release=replace(steps, left_out=tuple(left_out)),
+        next_release=replace(steps, left_out=tuple(commit.sha for commit in left_out)),
         review=review,
         **msgspec.structs.asdict(view),
     )
