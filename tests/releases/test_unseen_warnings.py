@@ -10,6 +10,7 @@ import pytest
 from reconciler.executor.containerd.rescue_record import Rescue
 from reconciler.executor.leader.deploy_warnings import MAX_KEPT_WARNINGS
 from tests.releases.ordinary_stack import Fault, Stack, running_stack
+from tests.releases.user import User
 
 pytestmark = pytest.mark.slow
 
@@ -45,10 +46,12 @@ def test_failed_task_is_shown_until_the_next_release_and_to_its_own_job(stack: S
     assert wait(stack, commit).count(f"warning: {FAILED_TASK}") == 1
     stack.cluster.loop.run(stack.cluster.kill_leader(0))
     stack.settle()
-    stack.user.read("mill restart blog")
     assert FAILED_TASK in stack.user.read("mill git show prod")
     assert FAILED_TASK in stack.user.open_page("/sources/prod").text
     assert FAILED_TASK in read_deploy_page(stack)
+    stack.user.read("mill restart blog")
+    for _ in range(2):
+        assert wait(stack, stack.push("docs")).count(FAILED_TASK) == 1
     (stack.checkout / "notify.mill").unlink()
     assert FAILED_TASK not in wait(stack, stack.push("v3", "blog"))
     assert FAILED_TASK in wait(stack, commit, "--or-later")
@@ -97,6 +100,11 @@ def test_rescue_is_shown_while_it_exists_also_after_a_standby(
     assert "/uploads" in overview
     assert "Services are running, with 1 warning" in overview
     assert "/uploads" not in stack.user.read("mill alarms")
+    token = stack.user.read_json("mill token create --project other")["token"]
+    neighbour = User(cluster, "neighbour", token)
+    assert ("/uploads" in neighbour.open_page("/").text) == (
+        "/uploads" in neighbour.read("mill status")
+    )
     runtime.rescues = ()
     cluster.wait(30)
     assert "/uploads" not in stack.user.read("mill git show prod")

@@ -12,6 +12,7 @@ from reconciler.fsm.state import State
 from reconciler.ledger.replicated_state import Ledger
 
 KEPT_WARNINGS_FORMAT = 8
+"""The first format in which a deploy's record keeps the warnings of its stages."""
 MAX_KEPT_WARNINGS = 30
 """Containers cause these warnings, and every snapshot and list of deploys has the record."""
 

@@ -93,8 +93,8 @@ def find_last_deploy_of_commit(state: State, source: str, commit: str) -> Deploy
 
 
 def list_deploys_with_current_warnings(state: State, source: str, commit: str) -> list[Deploy]:
-    """Return the last deploy of `commit`. Without one, return that of the live commit, and the last
-    attempt, rollback and automatic rollback since then.
+    """Return the last deploy of `commit`. Without one, return those of the live versions, and the
+    last attempt, rollback and automatic rollback since then.
     """
     if commit:
         last = find_last_deploy_of_commit(state, source, commit)
@@ -108,7 +108,26 @@ def list_deploys_with_current_warnings(state: State, source: str, commit: str) -
         and deploy.id not in history.releases
         and (live is None or deploy_order(deploy) > deploy_order(live.deploy))
     }
-    return [live.deploy, *later.values()] if live else list(later.values())
+    if live is None:
+        return list(later.values())
+    first = _find_first_release_of_versions(history, live)
+    return [live.deploy, *([first.deploy] if first is not live else []), *later.values()]
+
+
+def _find_first_release_of_versions(history: ReleaseHistory, release: Release) -> Release:
+    """Go back past the releases that changed no workload, as a commit to the README does."""
+    for earlier in reversed(history.commit_releases):
+        if earlier.state == "rolled_back" or deploy_order(earlier.deploy) >= deploy_order(
+            release.deploy
+        ):
+            continue
+        old = earlier.workloads
+        new = release.workloads
+        is_same = old.keys() == new.keys() and all(old[name].is_same_as(new[name]) for name in old)
+        if not is_same or release.deploy.origin.no_cache:
+            break
+        release = earlier
+    return release
 
 
 def needs_plan_to_compare(state: State, source: Source, commit: str) -> bool:

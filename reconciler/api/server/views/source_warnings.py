@@ -30,8 +30,9 @@ def list_deploy_warnings(
         owned = (name for name, service in state.services.items() if service.owner == source)
         prefixes = tuple(format_warning_prefix(name) for name in owned if state.live_spec(name))
         agents = volumes.loop.agents
-        rescues = list_contained("section", "rescues", lambda: list_status_warnings(state, agents))
-        warnings += [text for text in rescues if text.startswith(prefixes)]
+        warnings += list_contained(
+            "section", "rescues", lambda: list_status_warnings(state, agents, source)
+        )
     live = find_release_history(state, source).live_commit_release
     seen: set[str] = set()
     for deploy in list_deploys_with_current_warnings(state, source, commit):

@@ -60,8 +60,6 @@ from reconciler.plan.upgrades import list_unrecorded_upgrades
 from reconciler.plan.watches import awaits_revert, review_built_deploy
 from reconciler.util.asyncio_helpers import completes_within
 
-"""The first format in which a deploy's record keeps the warnings of its stages."""
-
 log = structlog.get_logger()
 
 EDGE_CONFIRM_TIMEOUT_S = 5.0

@@ -77,11 +77,12 @@ def _list_paths(rescues: Sequence[Rescue]) -> list[str]:
     return [posixpath.join(rescues[0].path, name) for name in names]
 
 
-def list_status_warnings(state: State, agents: AgentPool) -> Iterator[str]:
-    """Yield the warnings about the rescues of all services that still exist."""
+def list_status_warnings(state: State, agents: AgentPool, source: str = "") -> Iterator[str]:
+    """Yield the warnings about the rescues of all services that still exist, or of a source's."""
     rescues = list_rescues(agents)
     for service in sorted({rescue.service for rescue in rescues}):
-        if spec := state.live_spec(service):
+        spec = state.live_spec(service)
+        if spec and source in ("", state.services[service].owner):
             own = [rescue for rescue in rescues if rescue.service == service]
             yield from list_rescue_warnings(own, spec, state, agents)
 
