@@ -71,7 +71,7 @@ async def show_status(ctx: RequestContext, call: calls.ShowStatus) -> ClusterSta
         "rescues",
         lambda: list_status_warnings(state, volumes.loop.agents) if volumes else (),
     )
-    usage = collect_memory_usage(backend.deploys.agents())
+    usage = collect_memory_usage(volumes.loop.agents if volumes else None)
     memory_warnings = list_contained(
         "section", "memory", lambda: warn_about_future_copies(state, usage)
     )
