@@ -82,14 +82,14 @@ LISTS = (
     *("nodes", "tokens", "folders", "registries"),
 )
 PASSIVE_FIELDS = {
-    "container": {"term", "address"},
+    "container": {"term", "address", "yields_memory"},
     "services": {"allocations"},
     "tasks": {"last"},
     "nodes": {"last_seen", "allocations", "cpu", "memory"},
     "sources": {"next_poll"},
     "tokens": {"last_used"},
 }
-"""Fields that follow the clock, or that repeat what the containers show."""
+"""Fields that follow the clock, apply only until a switch, or repeat what the containers show."""
 
 Observation = dict[str, Any]
 """Values by `NAME:KIND.FIELD`, such as `web:container.env` or `prod:sources.applied`."""
