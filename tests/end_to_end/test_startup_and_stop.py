@@ -20,7 +20,8 @@ service "db" {
   file "/run.sh" {
     content = <<END
 for name in USR1 USR2 TERM; do trap "echo $name >>/data/events; exit" $name; done
-until /bin/busybox rm /data/crash 2>/dev/null; do /bin/busybox sleep 0.5; done
+until test -s /data/crash; do sleep 0.5; done
+: >/data/crash
 exit 1
 END
   }
@@ -51,7 +52,7 @@ async def test_startup_and_stop_signal_outlast_the_agent_but_not_the_container(
     await eventually((volume / "probed").exists, 180)
     assert read_events() == ["startup"]
 
-    (volume / "crash").touch()
+    (volume / "crash").write_text("now")
     await eventually(lambda: read_events() == ["startup", "startup"], 180)
 
     await cluster.deploy(MANIFEST.replace("SIGUSR1", "SIGUSR2"))
