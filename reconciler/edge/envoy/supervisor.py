@@ -58,6 +58,10 @@ HTTP3_DEBOUNCE_S, MAX_HTTP3_DELAY_S = 1.0, 30.0
 """The HTTP/3 listener is updated after this quiet period, or at the latest after the maximum. With
 1,000 certificates the update blocks Envoy's other updates for 0.1 s.
 """
+HTTP3_REPLACEMENT_DEBOUNCE_FACTOR = 4
+"""A running listener waits longer, to outlast the pauses in a series of certificate orders. Envoy
+keeps each replaced listener for a minute, with the whole configuration of every filter chain.
+"""
 CHECK_INTERVAL_S = 60.0
 """How often a running Envoy's log size and network namespace are checked."""
 
@@ -269,9 +273,12 @@ class EnvoySupervisor:
     async def _wait_for_quiet_period(self) -> None:
         """Wait for a pause between publications, but at most MAX_HTTP3_DELAY_S."""
         deadline = monotonic() + MAX_HTTP3_DELAY_S
+        quiet_s = HTTP3_DEBOUNCE_S
+        if self.is_http3_listener_outdated:
+            quiet_s *= HTTP3_REPLACEMENT_DEBOUNCE_FACTOR
         while True:
             async with self._publishing:  # measure from the end of a running publication
-                remaining_s = min(self._published_at + HTTP3_DEBOUNCE_S, deadline) - monotonic()
+                remaining_s = min(self._published_at + quiet_s, deadline) - monotonic()
             if remaining_s <= 0:
                 return
             await asyncio.sleep(remaining_s)
