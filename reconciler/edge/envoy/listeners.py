@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import ipaddress
 import socket
 from collections.abc import Callable, Sequence
@@ -233,11 +234,12 @@ def _chain_templates(name: str, ingress: IngressConfig) -> Any:
 
     For HTTP/3, Envoy requires inline filters, not ECDS.
     """
-    make_filter = (
-        partial(build_http_connection_manager_filter, access_log_enabled=ingress.access_log_enabled)
+    build_filter = (
+        build_http_connection_manager_filter
         if name == HTTP3_LISTENER
         else build_dynamic_filter_config_reference
     )
+    make_filter = partial(build_filter, access_log_enabled=ingress.access_log_enabled)
     listener = json_format.ParseDict(
         {"filter_chains": _filter_chains(name, ingress, make_filter)}, listener_pb2.Listener()
     )
@@ -359,11 +361,6 @@ def _filter_chains(
     if name == "https":
         alt_svc = f'h3=":{ingress.https_port}"; ma=3600'  # RFC 7838
         chains[0]["metadata"] = {"filter_metadata": {ALT_SVC_METADATA: {"value": alt_svc}}}
-    if ingress.trusted_proxies:
-        # A connection keeps its HTTP filters until its chain changes, and a CDN's may last for
-        # days. Naming the filters here makes Envoy drain the connections that lack one.
-        names = [item["name"] for item in TRUSTED_PROXY_CACHE_FILTERS]
-        chains[1]["metadata"] = {"filter_metadata": {"mill.required_filters": {"names": names}}}
     return chains
 
 
@@ -578,10 +575,11 @@ def build_http_connection_manager_filter(name: str, *, access_log_enabled: bool)
     return {"name": name, "typed_config": {**_CONNECTION_MANAGER_DEFAULTS, **overrides}}
 
 
-def build_dynamic_filter_config_reference(name: str) -> dict[str, Any]:
+def build_dynamic_filter_config_reference(name: str, *, access_log_enabled: bool) -> dict[str, Any]:
     """Build a filter whose configuration Envoy fetches by name over ECDS."""
+    config = build_dynamic_connection_manager_config(name, access_log_enabled=access_log_enabled)
     return {
-        "name": name,
+        "name": config.name,
         "config_discovery": {
             "config_source": ADS_CONFIG_SOURCE,
             "type_urls": [_CONNECTION_MANAGER_TYPE],
@@ -590,10 +588,16 @@ def build_dynamic_filter_config_reference(name: str) -> dict[str, Any]:
 
 
 def build_dynamic_connection_manager_config(name: str, *, access_log_enabled: bool) -> Any:
-    """Build the TypedExtensionConfig that serves a connection manager over ECDS."""
+    """Build the TypedExtensionConfig that serves a connection manager over ECDS.
+
+    Its name includes a digest, so that other settings replace the filter chains. Envoy can crash if
+    it updates the manager of a chain that has outlived its first listener. Open connections would
+    also keep their old filters, and a CDN's may last for days.
+    """
     manager = build_http_connection_manager_filter(name, access_log_enabled=access_log_enabled)
     config = json_format.ParseDict(manager, extension_pb2.TypedExtensionConfig())
     share_lua_interpreters(config)
+    config.name += "@" + hashlib.blake2b(config.typed_config.value, digest_size=4).hexdigest()
     return config
 
 

@@ -399,13 +399,13 @@ class XdsResourceBuilder:
     def _connection_managers(self) -> dict[str, SerializedXdsResource]:
         """Return the HTTPS listener's connection managers, keyed by ECDS name."""
         names = self._ingress.list_chain_names("https")
-        return {name: self._memoize((ECDS, name), self._connection_manager, name) for name in names}
+        return dict(self._memoize((ECDS, name), self._connection_manager, name) for name in names)
 
-    def _connection_manager(self, name: str) -> SerializedXdsResource:
+    def _connection_manager(self, name: str) -> tuple[str, SerializedXdsResource]:
         config = build_dynamic_connection_manager_config(
             name, access_log_enabled=self._ingress.access_log_enabled
         )
-        return serialize_xds_resource(ECDS, config)
+        return config.name, serialize_xds_resource(ECDS, config)
 
     def _https_listener(self, key: tuple[str, str, ChainAssignments]) -> bytes:
         return build_https_listener(self._ingress, *key[1:])
