@@ -61,6 +61,8 @@ class LabCluster:
     """The mill source tree of each machine that does not run this checkout."""
     agent_nice: int = NICE
     """The nice value of the agents that start from now on."""
+    agent_prefix: list[str] = field(default_factory=list)
+    """A command that executes each agent that starts from now on."""
     fork_cli: bool = False
     """If set, `run_mill` saves the CLI's start-up time with `tests.support.cli_fork_server`."""
 
@@ -178,7 +180,8 @@ class LabCluster:
         """Start a node's agent."""
         args = self.argv("agent", "--data", str(self.data_dir(number)), *extra_args)
         log = self.directory / f"agent-{number}.log"
-        self.agents[number] = self.lab.spawn(number, [*self.env_prefix(number), *args], log)
+        argv = [*self.agent_prefix, *self.env_prefix(number), *args]
+        self.agents[number] = self.lab.spawn(number, argv, log)
         raise_priority(self.agents[number].pid, self.agent_nice)
 
     def kill_agent(self, number: int) -> None:
