@@ -70,11 +70,17 @@ class BackupHarness:
         )
         self.node.init_repositories("cluster", "volumes/db")
 
-    def start_leader(self) -> None:
+    def start_leader(self, address_changes: tuple[str, ...] = ()) -> None:
         jobs = BackupJobClient(
             PeerClient(self.cluster.ledger, self.cluster.nodes["node-1"].credentials)
         )
-        loop = BackupLoop(self.cluster.ledger, jobs, "node-1", lambda: f"job{next(self._ids)}")
+        loop = BackupLoop(
+            self.cluster.ledger,
+            jobs,
+            "node-1",
+            lambda: f"job{next(self._ids)}",
+            address_changes=address_changes,
+        )
         self.operations = BackupOperations(
             self.cluster.ledger,
             jobs,

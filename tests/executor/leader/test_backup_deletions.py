@@ -20,6 +20,8 @@ from reconciler.language.spec import VolumeBackupSpec
 from tests.docs.pages import ROOT
 from tests.executor.agent.backup_fixtures import node as node  # noqa: PLC0414
 from tests.executor.agent.backup_node import PASSWORD, BackupTestNode
+from tests.executor.leader.backup_harness import BackupHarness
+from tests.executor.leader.backup_harness import backup_harness as backup_harness  # noqa: PLC0414
 from tests.plan.cluster import PlanningCluster
 from tests.plan.volume_restores import database, restored, running, volume
 
@@ -180,3 +182,21 @@ async def test_copy_prunes_only_its_own_cluster_backups_and_is_reported(
     original.submit(c.RecordRivalClusters(report.rivals))
     (alarm,) = evaluate_rival_alarms(original.state, original.state.time_ms)
     assert "runs on another copy of this cluster's disk" in alarm.summary
+
+
+@pytest.mark.slow
+async def test_moved_leader_is_a_new_writer_from_its_first_job_on(
+    backup_harness: BackupHarness,
+) -> None:
+    ledger = backup_harness.cluster.ledger
+    original = ledger.state
+    await ledger.propose_command(
+        c.BeginBackupJob(job="j", kind="backup", volume="db", node="node-1")
+    )
+    backup_harness.start_leader(("10.0.0.2-1",))
+    await backup_harness.until(lambda backups: backups.last)
+    await backup_harness.stop_leader()
+    backup_harness.start_leader()  # a node that joined later
+    assert (await backup_harness.run_job("backup")).phase == "done"
+    report = await run_job(backup_harness.node, original)
+    assert [item.is_other_lineage for item in report.snapshots] == [True, True, False]

@@ -287,11 +287,23 @@ def select_cluster_backup(
     own = _filter_lineage(snapshots, get_snapshot_lineage(chosen))
     if id_prefix:
         return _select_by_id(own, id_prefix)
+    own = _exclude_unknown_writers(own)
     original = writers.follow_writer(writers.FIRST_WRITER, writers.find_last_backup_times(own))
     return next(item for item in reversed(own) if writers.get_writer(item) == original)
 
 
+def _exclude_unknown_writers(snapshots: Sequence[ResticSnapshot]) -> list[ResticSnapshot]:
+    """Return a cluster's backups that name their writer, or only the newest if that names none.
+
+    Otherwise a cluster that moved, and then went back to an older version, would look like two.
+    """
+    if not writers.has_writer_tag(snapshots[-1]):
+        return [snapshots[-1]]
+    return list(filter(writers.has_writer_tag, snapshots))
+
+
 def _find_newest_of_current_writers(snapshots: Sequence[ResticSnapshot]) -> list[ResticSnapshot]:
+    snapshots = _exclude_unknown_writers(snapshots)
     newest = {writers.get_writer(snapshot): snapshot for snapshot in snapshots}
     current = writers.list_current_writers(writers.find_last_backup_times(snapshots))
     return [newest[writer] for writer in current]

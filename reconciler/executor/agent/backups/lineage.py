@@ -67,7 +67,8 @@ def exclude_snapshots_of_disk_copies(
         current = writer
         if cluster != owner:
             states = (item for item in cluster_backups if get_snapshot_lineage(item) == cluster)
-            last_ms = writers.find_last_backup_times([*group, *states])
+            tagged = filter(writers.has_writer_tag, [*group, *states])
+            last_ms = writers.find_last_backup_times(tagged)
             current = writers.follow_writer(writer & writers.FIRST_WRITER.union(*last_ms), last_ms)
         selected.update(writers.select_writer_history(group, current))
     return [item for item in snapshots if item in selected]
