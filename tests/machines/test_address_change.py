@@ -42,6 +42,7 @@ def test_learner_and_only_voter_move_to_new_addresses(make_machines: LabClusterF
     leader = boot_with_new_address(machines, 1)
     machines.start_agent(1, "--advertise", leader)
     machines.wait_until(lambda: has_address(machines, 1, leader))
+    assert ["--drill" in machines.agent_log(number) for number in (1, 2)] == [True, False]
     assert "node-2" in machines.mill(1, "nodes")  # with the context that `mill init` wrote
     newest = machines.get_json(1, "status")["index"]
     machines.wait_until(lambda: machines.get_json(2, "status?stale=ok")["index"] >= newest)
