@@ -18,8 +18,8 @@ from reconciler.executor.containerd.anonymous_volumes import (
 from reconciler.executor.containerd.file_rescue import rescues_dir
 from reconciler.executor.containerd.rootfs import PARTIAL_SUFFIX
 
-MAX_STORE_DEPTH = 3
-"""How far below the data directory a backup store is found. Deeper levels can be very large."""
+MAX_REPOSITORY_DEPTH = 4
+"""How far below the data directory a repository is found. Deeper levels can be very large."""
 
 
 def list_user_data(data_dir: Path) -> list[Path]:
@@ -37,15 +37,16 @@ def list_volume_dirs(data_dir: Path) -> list[Path]:
 
 
 def list_backup_stores(data_dir: Path) -> list[Path]:
-    """Return the restic repositories that a user has put into the data directory."""
-    return sorted(
-        keys.parent
-        for entry in data_dir.glob("*")
-        if entry
-        not in (data_dir / "volumes", rescues_dir(data_dir), orphaned_volumes_dir(data_dir))
-        for depth in range(MAX_STORE_DEPTH)
-        for keys in entry.glob("*/" * depth + "keys")
-        if keys.with_name("snapshots").is_dir()
+    """Return the subdirectories into which a user has put a backup store."""
+    own = {data_dir / "volumes", rescues_dir(data_dir), orphaned_volumes_dir(data_dir)}
+    return sorted(filter(_has_restic_repository, set(data_dir.glob("*")) - own))
+
+
+def _has_restic_repository(directory: Path) -> bool:
+    return any(
+        keys.with_name("snapshots").is_dir()
+        for depth in range(MAX_REPOSITORY_DEPTH)
+        for keys in directory.glob("*/" * depth + "keys")
     )
 
 

@@ -38,8 +38,8 @@ USER_FILES = [
     "volumes/db.1/rows",
     "rescues/web.1/about.json rescues/web.1/data/a.pdf",
     "left/db.2/about.json left/db.2/data/rows",
-    "store/keys/1 store/snapshots/1 store/data/1",
-    "my/own/store/keys/1 my/own/store/snapshots/1",
+    "store/cluster/keys/1 store/cluster/snapshots/1 store/images/data/1",
+    "my/store/volumes/db/keys/1 my/store/volumes/db/snapshots/1",
     "",
 ]
 
