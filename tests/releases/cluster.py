@@ -48,6 +48,7 @@ from reconciler.executor.builds.builder import (
     BuildImageRequest,
     BuildProgress,
 )
+from reconciler.executor.leader.admission.deploy_operations import WATCH_PULLS_RPC
 from reconciler.executor.leader.builds import BuildCoordinator
 from reconciler.executor.leader.deploy_warm_up import START_BUILDKIT_RPC
 from reconciler.executor.leader.rehearsal.simulation_fakes import (
@@ -180,6 +181,7 @@ class NodeProcess:
             KEPT_FILES_RPC: self._list_kept_files,
             BUILD_IMAGE_RPC: self._build_image,
             WATCH_BUILD_RPC: _watch_build,
+            WATCH_PULLS_RPC: self.node.deploys.stream_image_pull_progress,
             REPLICATE_IMAGE_RPC: _copy_image,
             CHECK_VOLUME_SOURCE_RPC: _check_volume_source,
             FETCH_VOLUME_RPC: self._fetch_volume,
