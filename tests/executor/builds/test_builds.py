@@ -972,7 +972,8 @@ async def test_no_cache_repeats_steps_and_inputs_are_reported(
         "COPY <<END /text\nwords\nEND\nCOPY none* /\nFROM images.mill/base:v1 AS first\nARG A=1\n"
         "COPY --link none* /\nRUN {random}\nFROM first\nWORKDIR /last\nCOPY --from=0 /text .",
         "WORKDIR /app\nCOPY --link line .\nRUN {random}\nRUN true\nADD line other\nENV A=1",
-        "COPY line /\nRUN {random}\nFROM scratch\nWORKDIR /made\nCOPY --link --from=0 /id /",
+        "RUN echo >/first\nCOPY line /\nRUN {random}\n"
+        "FROM scratch\nWORKDIR /made\nCOPY --link --from=0 /id /",
     ],
 )
 async def test_layer_from_before_the_cutoff_is_built_again_once(
@@ -991,6 +992,14 @@ async def test_layer_from_before_the_cutoff_is_built_again_once(
     old = await build(0)
     cutoff_ms = round(time.time() * 1000)
     assert old != await build(cutoff_ms) == await build(cutoff_ms)
+    for line in ("second", "third"):
+        files["line"] = f"{line} {cutoff_ms}"
+        request = await make_build_request(builder, tmp_path / line, files, ImageBuildSpec())
+        progress = [s async for s in builder.run_build(replace(request, cache_cutoff_ms=cutoff_ms))]
+        output = "\n".join(text for step in progress for text in step.lines)
+        assert progress[-1].digest, progress[-1].error
+        assert "(cached)" in output
+        assert "without the cache" not in output
 
 
 @module_event_loop
