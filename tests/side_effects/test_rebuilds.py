@@ -167,6 +167,18 @@ def test_revert_keeps_the_images_of_a_rollback_and_ends_the_hold(
     assert repo.list_images("api") + repo.list_images("web") == images
 
 
+def test_removal_of_a_held_service_is_no_revert(repo: Monorepo) -> None:
+    good = repo.live
+    repo.commit(web="bad")
+    repo.rebuild()
+    repo.run(f"mill git rollback prod --to {good} --yes")
+    repo.write({"shop/web.mill": ""})
+    with repo.expect_work():
+        repo.commit()
+    assert repo.show_source()["status"] == "held"
+    assert repo.list_images("web")
+
+
 def test_rollback_of_a_promoted_rebuild_stays_held(repo: Monorepo) -> None:
     repo.add_staging()
     repo.rebuild("staging")
