@@ -31,6 +31,7 @@ BENCHMARKS = (
     "recovery",
     "server_memory",
     "proxies",
+    "certificate_memory",
     "reverts",
     "false_reverts",
     "sources",
