@@ -173,6 +173,20 @@ def test_all_sites_get_chains_after_unconfirmed_publish() -> None:
     assert (sites, new in slots.values()) == ((new, old), False)
 
 
+def test_promoted_site_keeps_its_slot_for_http3_if_more_certificates_arrive() -> None:
+    tracker = TemporaryCertificateSlots()
+    first, *others = (make_site(f"s{number}", f"s{number}.test") for number in range(12))
+    for sites in ((), (first,)):
+        tracker.assign_certificates_to_filter_chains(sites, ())
+        tracker.record_envoy_response(acked=True)
+    tracker.move_to_permanent_filter_chains()
+    assert tracker.assign_certificates_to_filter_chains((first,), ())[0] == (first,)
+    tracker.record_envoy_response(acked=True)
+    chained, slots = tracker.assign_certificates_to_filter_chains((first, *others), ())
+    assert first in slots.values()
+    assert {*chained, *slots.values()} == {first, *others}
+
+
 def test_new_site_gets_chain_if_default_certificate_also_matches() -> None:
     tracker, new = TemporaryCertificateSlots(), make_site("new", "new.test")
     tracker.assign_certificates_to_filter_chains((), ("*.test",))

@@ -781,9 +781,8 @@ class TemporaryCertificateSlots:
         if self._promoting or self._acked_chains is None:
             return set()
         wildcards = {host for site in certified.values() for host in site.hosts if host[0] == "*"}
-        free = [
-            slot for slot, name in self._site_by_slot.items() if name in ("", _UNKNOWN_SITE)
-        ] + [slot for slot, name in self._site_by_slot.items() if name in self._acked_chains]
+        # A site that has its HTTPS chain still needs its slot, since HTTP/3 is updated later.
+        free = [slot for slot, name in self._site_by_slot.items() if name in ("", _UNKNOWN_SITE)]
         in_slots = set(self._site_by_slot.values())
         group = CertificateGroup(names)
         waiting = set()
