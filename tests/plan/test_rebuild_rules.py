@@ -1,0 +1,257 @@
+"""Truth tables for "Rebuild without the cache" in `images.md`."""
+
+import pytest
+from msgspec.structs import replace
+
+from reconciler.executor.leader.admission import rebuild_decisions
+from reconciler.executor.leader.admission.kept_changes import with_rolled_back_secrets
+from reconciler.executor.leader.admission.resolve_stage import _list_undone_rebuilds
+from reconciler.executor.requests import DeployRequest
+from reconciler.fsm import state_records as r
+from reconciler.fsm.apply_images import store_rebuilds
+from reconciler.fsm.commands import CommitDeploy
+from reconciler.fsm.images import (
+    CLUSTER_REGISTRY_HOST,
+    BuildInputs,
+    ImageName,
+    PushedImage,
+    WorkloadRebuild,
+)
+from reconciler.language.spec import ImageBuildSpec
+from reconciler.plan.diff import DesiredService, _diff_keeping_scale, name_manual_change
+from reconciler.plan.releases import image_rebuilds, same_code
+from reconciler.plan.releases.versions import WorkloadVersion
+from tests.plan.cluster import make_secret_env
+from tests.plan.revision_history import make_history, step
+from tests.plan.watched_release import DEPLOY, WEB, edit_release
+
+STATE = edit_release({})
+OLD, NEW = STATE.services["web"].revisions
+BUILT = replace(WEB, build=ImageBuildSpec())
+REBUILD = WorkloadRebuild("web", 20)
+OLDER = PushedImage(digest="older", size_bytes=1, names=(), nodes=(), at_ms=10)
+IMAGE = replace(OLDER, digest=NEW.digest, at_ms=30, rebuilds=(REBUILD,))
+REBUILT = {
+    "web.spec.build": BUILT.build,
+    "state.images": {"older": OLDER, NEW.digest: IMAGE},
+    "source.gates": r.ReleaseGates(after="staging"),
+}
+GOOD = (r.PinnedSecretVersion("key", 1),)
+BAD = (r.PinnedSecretVersion("key", 2),)
+ROTATION_ROLLED_BACK = [
+    step("v1", change={"secrets": GOOD}, secret_versions=GOOD),
+    step("v1", change={"secrets": BAD}, secret_versions=BAD),
+    step("v1", "rollback", {"secrets": GOOD}),
+]
+
+
+@pytest.mark.parametrize(
+    ("steps", "options", "diverged", "takes_new_image", "is_kept"),
+    [
+        (3, {}, False, False, True),
+        (2, {}, False, False, False),
+        (3, {"origin": r.DeployTrigger(kind="git", source="prod")}, False, False, False),
+        (3, {"discard_hotfix": True}, False, False, False),
+        (3, {"rollbacks": ("web",)}, False, False, False),
+        (3, {}, True, False, False),
+        (3, {}, True, True, True),
+    ],
+)
+def test_rebuild_keeps_the_rollback_of_a_secret(steps, options, diverged, takes_new_image, is_kept):
+    state = make_history(ROTATION_ROLLED_BACK[:steps])
+    version = r.SecretVersion(version=2, nonce=b"", sealed=b"", at_ms=0)
+    state = replace(
+        state,
+        secrets={"key": r.Secret(name="key", versions=(version,))},
+        services={"web": replace(state.services["web"], diverged=diverged)},
+    )
+    spec = replace(BUILT, env=(make_secret_env("KEY", "key"),))
+    desired = DesiredService(spec, "", takes_new_image=takes_new_image)
+    origin = r.DeployTrigger(kind="git", source="prod", no_cache=True)
+    request = DeployRequest(files={}, **{"origin": origin} | options)
+    expected = replace(desired, secrets=GOOD) if is_kept else desired
+    assert with_rolled_back_secrets(desired, state, request) == expected
+
+
+@pytest.mark.parametrize(
+    ("edits", "digest", "expected"),
+    [
+        ({}, "older", True),
+        ({}, "unknown", False),
+        ({"web.service.live": 0}, "older", True),
+        ({"web.service.live": 0}, NEW.digest, False),
+        ({"web.service.live": OLD.number}, "older", False),
+        ({"web.service.live": OLD.number}, NEW.digest, False),
+    ],
+)
+def test_rebuild_counts_after_a_removal_but_not_after_a_rollback(edits, digest, expected):
+    state = edit_release(REBUILT | edits)
+    assert image_rebuilds.predates_rebuild(state, "web", digest) is expected
+    assert bool(image_rebuilds.describe_image_regression(state, BUILT, digest)) is expected
+    assert bool(_list_undone_rebuilds([DesiredService(BUILT, digest)], state)) is expected
+
+
+@pytest.mark.parametrize(
+    ("edits", "expected_ms"),
+    [
+        ({}, 20),
+        ({"source.gates": None}, 0),
+        ({"web.service.owner": "other"}, 0),
+        ({"web.service.live": 0}, 0),
+        ({"web.spec.build": ImageBuildSpec(target="other")}, 0),
+    ],
+)
+def test_staging_uses_no_cache_from_before_a_rebuild_in_production(edits, expected_ms):
+    state = edit_release(REBUILT | edits)
+    staged = replace(BUILT, name="web-staging")
+    assert image_rebuilds.find_cache_cutoff_ms(state, staged, "staging") == expected_ms
+
+
+@pytest.mark.parametrize(
+    ("edits", "expected_ms"),
+    [
+        ({}, 20),
+        ({"source.gates": None}, 0),
+        ({"web.service.owner": "other"}, 0),
+        ({"state.services": {}}, 0),
+    ],
+)
+def test_only_a_rebuild_of_the_earlier_stage_is_promoted(edits, expected_ms):
+    state = edit_release(REBUILT | {"web.service.owner": "staging"} | edits)
+    assert image_rebuilds._find_staged_ms(state, IMAGE, "prod") == expected_ms
+
+
+@pytest.mark.parametrize(
+    ("edits", "expected"),
+    [({}, ["web"]), ({"web.spec.build": None}, []), ({"web.change.spec_hash": "pruned"}, [])],
+)
+def test_rebuild_is_recorded_only_for_built_workloads(edits, expected):
+    state = edit_release(REBUILT | {"origin.no_cache": True} | edits)
+    stored = image_rebuilds.iter_rebuilds_to_store(state, state.deploys[DEPLOY])
+    assert [rebuild.workload for _, rebuild in stored] == expected
+
+
+@pytest.mark.parametrize(("workload", "kept"), [("web", ()), ("worker", (REBUILD,))])
+def test_image_has_the_last_rebuild_of_each_workload(workload, kept):
+    later = WorkloadRebuild(workload, 40)
+    command = CommitDeploy(DEPLOY, rebuilds=((NEW.digest, later), ("gone", later)))
+    state = store_rebuilds(edit_release(REBUILT), command)
+    assert state.images[NEW.digest].rebuilds == (*kept, later)
+
+
+@pytest.mark.parametrize(
+    ("steps", "failed_deploy", "is_new_version"),
+    [
+        ([step("v1"), step(NEW.digest), step("v3")], "d-1", True),
+        ([step("v1"), step(NEW.digest), step("v3")], "d-3", False),
+        (
+            [step("v1"), step(NEW.digest, reverted_by="d-3"), step("v1", "watch", reverts="d-2")],
+            "d-1",
+            False,
+        ),
+    ],
+)
+def test_rebuild_of_a_failed_version_is_new_only_if_it_has_run_since(
+    steps, failed_deploy, is_new_version
+):
+    state = replace(make_history(steps), images=REBUILT["state.images"])
+    version = WorkloadVersion(OLD.spec_hash, NEW.digest)
+    failed = replace(version, digest="older")
+    result = same_code.as_before_rebuild(
+        state, "web", version, failed, state.deploys[failed_deploy]
+    )
+    assert result == (version if is_new_version else failed)
+
+
+@pytest.mark.parametrize(("spec", "expected"), [(BUILT, True), (WEB, False), (None, False)])
+def test_only_the_name_of_a_built_image_identifies_its_files(spec, expected):
+    version = WorkloadVersion("spec", "v1", spec)
+    assert same_code.have_same_files(STATE, version, replace(version, digest="v2")) is expected
+
+
+@pytest.mark.parametrize(
+    ("edits", "expected"),
+    [
+        ({}, "scale"),
+        ({"origin.kind": "manual", "web.change.diverged": True}, "code"),
+        ({"web.service.source_spec_hash": "pruned"}, "code"),
+        ({"web.service.live": 0}, "none"),
+        ({"state.services": {}}, "none"),
+    ],
+)
+def test_service_was_only_scaled_if_no_hotfix_set_its_replicas(edits, expected):
+    scaled = {
+        "state.specs": STATE.specs
+        | {OLD.spec_hash: BUILT, NEW.spec_hash: replace(BUILT, replicas=5)},
+        "web.service.diverged": True,
+        "web.service.source_spec_hash": OLD.spec_hash,
+    }
+    assert same_code.classify_manual_difference(edit_release(scaled | edits), "web") == expected
+
+
+TAGGED = replace(BUILT, image=f"{CLUSTER_REGISTRY_HOST}/built:files")
+BUILD = ImageName("built", "files", 10, BuildInputs())
+
+
+@pytest.mark.parametrize(
+    ("names", "node_format", "count"),
+    [
+        ((BUILD,), 19, 0),
+        ((), 19, 0),
+        ((replace(BUILD, inputs=None),), 19, 1),
+        ((replace(BUILD, inputs=None),), 5, 0),
+        ((replace(BUILD, inputs=BuildInputs(downloads=True)),), 19, 1),
+    ],
+)
+def test_downloads_and_unrecorded_base_images_may_have_changed(names, node_format, count):
+    formats = {f"{node}.format": node_format for node in STATE.nodes}
+    state = edit_release(formats | {"state.images": {"older": replace(OLDER, names=names)}})
+    assert len(list(rebuild_decisions._iter_unchecked_inputs(TAGGED, "older", state))) == count
+
+
+@pytest.mark.parametrize(
+    ("names", "expected"),
+    [((BUILD,), False), ((replace(BUILD, tag="earlier"),), False), ((), True)],
+)
+def test_image_has_a_newer_build_if_it_has_lost_its_tag(names, expected):
+    state = edit_release({"state.images": {"older": replace(OLDER, names=names)}})
+    assert rebuild_decisions._has_newer_build(TAGGED, "older", state) is expected
+
+
+HOTFIXED = {
+    "state.specs": STATE.specs
+    | {OLD.spec_hash: replace(BUILT, image="other"), NEW.spec_hash: BUILT},
+    "origin.kind": "manual",
+    "web.change.diverged": True,
+    "web.service.diverged": True,
+    "web.service.source_spec_hash": OLD.spec_hash,
+}
+
+
+@pytest.mark.parametrize(
+    ("edits", "discards", "is_named"),
+    [
+        ({}, False, True),
+        ({}, True, False),
+        ({"state.specs": STATE.specs}, False, False),
+        ({"web.spec.image": "other"}, False, False),
+    ],
+)
+def test_sync_names_the_hotfix_that_it_leaves_unpatched(edits, discards, is_named):
+    state = edit_release(HOTFIXED | edits)
+    assert any(same_code.describe_rebuild(state, "prod", discards_hotfixes=discards)) is is_named
+
+
+@pytest.mark.parametrize(
+    ("edits", "expected"),
+    [({}, "hotfix"), ({"origin.kind": "rollback"}, "rollback"), ({"state.deploys": {}}, "hotfix")],
+)
+def test_unpatched_change_is_called_a_rollback_or_a_hotfix(edits, expected):
+    assert name_manual_change(edit_release(HOTFIXED | edits), "web") == expected
+
+
+@pytest.mark.parametrize(("replicas", "diverged"), [(WEB.replicas, False), (5, True)])
+def test_rebuilt_service_keeps_its_replicas(replicas, diverged):
+    state = edit_release({"web.spec.replicas": replicas})
+    diff = _diff_keeping_scale(DesiredService(WEB, "rebuilt"), NEW, state, "prod")
+    assert (diff.spec.replicas, diff.diverged) == (replicas, diverged)
