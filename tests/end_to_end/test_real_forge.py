@@ -42,7 +42,7 @@ async def is_serving(team: Team, host: str, code: str, base: str) -> bool:
     url = f"http://127.0.0.1:{team.cluster.http_port()}/"
     async with httpx.AsyncClient(trust_env=False, verify=False) as client:
         response = await client.get(url, headers={"host": host})
-    return f"service={code} version={base} " in response.text
+    return f" version={code}-{base} " in response.text
 
 
 async def release(team: Team, code: str, base: str) -> None:
@@ -60,7 +60,7 @@ async def rebuild(team: Team, source: str, host: str, code: str, base: str) -> N
 
 async def test_patch_outlasts_a_merged_preview_a_promotion_and_a_revert(team: Team) -> None:
     clone = team.clone
-    dockerfile = f"FROM {team.cluster.registry}/shop/base:v1\nENV NAME=%s\n"
+    dockerfile = f"FROM {team.cluster.registry}/shop/base:v1\nENV VERSION=%s-$VERSION\n"
     team.publish_image("base", "v1", "unpatched")
     clone.commit({"app.mill": MANIFEST % "build { }", "Dockerfile": dockerfile % "old"})
     await team.mill(f"secret set forge.token {team.gitea.token}")
@@ -118,7 +118,7 @@ async def test_workflow_of_the_ci_guide_passes_with_a_private_copy_of_mill(
         "main",
     )
     await team.mill("git add app")
-    token = await team.mill("token create --role deploy --name ci")
+    token = await team.mill("token create --role deploy")
     for name, value in (("MILL_TOKEN", token), ("INSTALL_TOKEN", f"{gitea.token}\n")):
         gitea.call("PUT", f"{REPOSITORY}/actions/secrets/{name}", data=value)
     address = team.cluster.dev.api_url("node-2")
@@ -126,7 +126,7 @@ async def test_workflow_of_the_ci_guide_passes_with_a_private_copy_of_mill(
     (workflow,) = (f.text for f in find_fenced_blocks("yaml") if f.page.name == "ci.md")
     workflow = workflow.replace("git+https", "git+http")
     workflow = workflow.replace("git.example.com", gitea.url.removeprefix("http://"))
-    team.publish_image("web", "v1", "v1")
+    team.publish_image("web", "v1", "web-v1")
     manifest = MANIFEST % f'image = "{team.cluster.registry}/shop/web:v1"'
     team.clone.commit(
         {".github/workflows/deploy.yml": workflow, "app.mill": manifest, "Makefile": "test:\n"}
@@ -135,4 +135,3 @@ async def test_workflow_of_the_ci_guide_passes_with_a_private_copy_of_mill(
     assert await Runner(gitea).execute_job(tmp_path)
     assert await is_serving(team, PRODUCTION, "web", "v1")
     await team.mill("git remove app --prune")
-    await team.mill("token revoke ci")
