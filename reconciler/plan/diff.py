@@ -333,9 +333,8 @@ def _diff_service(
         if desired.digest not in (live.digest, committed_digest):
             return _diff_keeping_scale(desired, live, state, owner)
         if desired.spec.replicas != state.specs[live.spec_hash].replicas:
-            desired = replace(
-                desired, digest=committed_digest
-            )  # with this image, the scaling stays
+            # With this image, the scaling stays.
+            desired = replace(desired, digest=committed_digest)
     if (committed and committed == desired.digest) or (
         not discard_hotfix and _should_keep_hotfix(desired, service, owner, state)
     ):

@@ -97,7 +97,10 @@ def build_admitted_deploy(planned: PlannedDeploy, state: State) -> AdmittedDeplo
             )
     changes = tuple(
         record_spec_hash_from_git(
-            set_rollback_target_revision(change, specs[change.service], state), origin, state
+            set_rollback_target_revision(change, specs[change.service], state),
+            specs[change.service],
+            origin,
+            state,
         )
         for change in with_retained_revisions(
             plan.changes, state, is_rollback=origin.kind == "rollback"

@@ -20,6 +20,7 @@ from reconciler.fsm.source_deploy_holds import SOURCE_STATE_FORMAT
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployTrigger, Obstacle, ServiceChange, Source
 from reconciler.git.revert_messages import is_revert_message
+from reconciler.language.spec import ServiceSpec
 from reconciler.plan.plan_json import RolledBackPlan
 from reconciler.plan.releases.cancellations import describe_returning_changes
 from reconciler.plan.releases.history import find_release_history
@@ -31,6 +32,7 @@ from reconciler.plan.releases.obstacle_effects import (
 )
 from reconciler.plan.releases.obstacles import RETRY_KINDS, CandidateCommit, list_obstacles
 from reconciler.plan.releases.rolled_back import RolledBackPart, list_rolled_back_parts
+from reconciler.plan.releases.same_code import has_settings_of
 from reconciler.plan.releases.sync_requests import SyncOptions
 
 SOURCE_HASH_FORMAT = 3
@@ -38,7 +40,7 @@ SOURCE_HASH_FORMAT = 3
 
 
 def record_spec_hash_from_git(
-    change: ServiceChange, origin: DeployTrigger, state: State
+    change: ServiceChange, spec: ServiceSpec | None, origin: DeployTrigger, state: State
 ) -> ServiceChange:
     """Return the service change with the hash of the spec that its git source requested.
 
@@ -50,10 +52,14 @@ def record_spec_hash_from_git(
     if not change.diverged:
         return replace(change, source_spec_hash=change.spec_hash)
     live = state.live_revision(change.service)
-    if live is None or live.digest == change.digest:
+    committed_hash = state.services[change.service].source_spec_hash
+    committed = state.specs.get(committed_hash)
+    if not (spec and committed and live) or live.digest == change.digest:
+        return change
+    if not has_settings_of(replace(spec, replicas=committed.replicas), committed):
         return change
     # The service gets the commit's new image, and keeps only its scaling.
-    return replace(change, source_spec_hash=state.services[change.service].source_spec_hash)
+    return replace(change, source_spec_hash=committed_hash)
 
 
 async def review_commit(
