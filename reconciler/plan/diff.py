@@ -498,11 +498,13 @@ def describe_kept_change(state: State, name: str) -> str:
 
 
 def name_manual_change(state: State, name: str) -> str:
-    """Return "rollback" or "hotfix" for a service or task that differs from its source."""
+    """Return "rollback", "scaling" or "hotfix" for a workload that differs from its source."""
     deploy = None
     if task := state.tasks.get(name):
         deploy = state.deploys.get(task.deploy)
     elif difference := find_service_difference(state, state.services[name]):
+        if difference.kind == "scale":
+            return "scaling"
         deploy = difference.deploy
     return "rollback" if deploy and deploy.origin.kind == "rollback" else "hotfix"
 

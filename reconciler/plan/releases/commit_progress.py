@@ -124,7 +124,10 @@ def _find_first_release_of_versions(history: ReleaseHistory, release: Release) -
         old = earlier.workloads
         new = release.workloads
         is_same = old.keys() == new.keys() and all(old[name].is_same_as(new[name]) for name in old)
-        if not is_same or release.deploy.origin.no_cache:
+        # The history omits a discarded hotfix from the earlier releases too.
+        inputs = release.deploy.inputs
+        ends_hotfix = (inputs and inputs.discarded) or {*earlier.hotfixed} - {*release.hotfixed}
+        if not is_same or ends_hotfix or release.deploy.origin.no_cache:
             break
         release = earlier
     return release

@@ -30,7 +30,8 @@ def describe_killed_version(service: str) -> str:
 
 
 def _name_deploys(deploys: list[Deploy]) -> str:
-    return ", ".join(d.origin.commit[:7] or d.id for d in deploys[-MAX_LISTED_DEPLOYS:])
+    names = list(dict.fromkeys(deploy.origin.commit[:7] or deploy.id for deploy in deploys))
+    return ", ".join(names[-MAX_LISTED_DEPLOYS:])
 
 
 def list_migrations_run_by(deploy: Deploy) -> list[str]:

@@ -27,9 +27,11 @@ from reconciler.plan.releases.hotfixes import (
 from reconciler.plan.releases.kept_images import iter_kept_images
 from reconciler.plan.releases.release_advice import describe_end_of_hold
 from reconciler.plan.releases.running import find_service_difference
+from reconciler.plan.releases.same_code import is_rebuild_of, undoes_only_rebuild
 from reconciler.plan.releases.versions import list_versions
 
 MAX_SUGGESTED_COMMAND_CHARS = 300
+_ONLY_REBUILD_UNDONE = "no commit needs a revert, because only a rebuild was undone"
 _AGE_UNITS = ((86_400, "d"), (3_600, "h"), (60, "m"), (1, "s"))
 
 
@@ -120,10 +122,20 @@ def _undoes_only_hotfixes(state: State, rollback: ManualRollback) -> bool:
     )
 
 
+def _is_rollback_of_rebuild(state: State, rollback: ManualRollback) -> bool:
+    if rollback.target is not None:
+        return is_rebuild_of(state, rollback.release, rollback.target)
+    return undoes_only_rebuild(state, rollback.release, list_versions(state, rollback.deploy))
+
+
 def advise_after_rollback(state: State, source: str, rollback: Deploy | None) -> str:
     """Return the advice after a user's rollback that does not hold its source."""
     for item in find_release_history(state, source).rollbacks:
-        if rollback and item.deploy.id == rollback.id and _undoes_only_hotfixes(state, item):
+        if rollback is None or item.deploy.id != rollback.id:
+            continue
+        if _is_rollback_of_rebuild(state, item):
+            return f"{_ONLY_REBUILD_UNDONE}; push a fix"
+        if _undoes_only_hotfixes(state, item):
             return "no commit needs a revert, because only a hotfix was undone; push a fix"
     return "revert the commit, or push a fix"
 
@@ -253,6 +265,14 @@ def find_next_step_for_source(state: State, source: Source) -> NextStep | None:
     if source.head and not is_head_rolled_back(state, source):
         advice = _advise_on_head(source, end_now, is_new=is_new)
         return NextStep(situation, advice, f"mill plan --source {name}")
+    rollbacks = [] if hold.deploy else history.rollbacks_since_last_release
+    if rollbacks and all(_is_rollback_of_rebuild(state, item) for item in rollbacks):
+        advice = f"review the plan, and {end_now}"
+        if not all(item.release.deploy.origin.no_cache for item in rollbacks):
+            advice = f"push a fix and {end_later}"  # the head may promote that rebuild again
+        return NextStep(
+            situation, f"{_ONLY_REBUILD_UNDONE}; {advice}", f"mill plan --source {name}"
+        )
     if history.live and history.live.commit == source.head and (hold.commit or hold.deploy):
         return NextStep(
             situation,

@@ -40,14 +40,20 @@ def decide_release_steps(
         return ReleaseSteps(commit=commit, deploy=last.id)
     if blockers := tuple(item for item in obstacles if item.kind not in RELEASED_KINDS):
         return ReleaseSteps(commit=commit, blockers=blockers)
-    if not obstacles and not is_chosen:
+    # A rollback of a rebuild leaves its commit applied, so no poll would end that hold.
+    needs_resume = (
+        source.hold is not None
+        and commit == source.hold.replaced == source.applied
+        and not source.redeploy_index
+    )
+    if not obstacles and not is_chosen and not needs_resume:
         is_pending = source.hold or source.resumed or source.redeploy_index
         return ReleaseSteps(commit=commit, is_live=commit == source.applied and not is_pending)
 
     steps = ReleaseSteps(commit=commit)
     notes = []
     needs_only_approval = all(item.kind == "approval" for item in obstacles)
-    if source.hold and not needs_only_approval:  # the end of a hold is a retry too
+    if source.hold and (needs_resume or not needs_only_approval):  # ending a hold is a retry too
         is_same = would_resume_deploy_rolled_back_head(state, replace(source, head=commit))
         steps = replace(steps, hold=str(source.hold.at_ms), is_rolled_back=is_same)
         relation = "is the very" if is_same else "is not the"

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Literal
 
 from msgspec.structs import replace
@@ -14,7 +14,7 @@ from reconciler.fsm.state_records import Deploy
 from reconciler.fsm.successfully_deployed_commits import list_workloads_with_hotfix
 from reconciler.language.spec import ServiceSpec, Workload
 from reconciler.plan.diff import find_committed_digest, is_same_declared_spec, name_manual_change
-from reconciler.plan.releases.history import find_release_history
+from reconciler.plan.releases.history import Release, find_release_history
 from reconciler.plan.releases.hotfixes import find_running_hotfix
 from reconciler.plan.releases.image_rebuilds import is_rebuilt_since
 from reconciler.plan.releases.versions import WorkloadVersion, get_version
@@ -102,6 +102,33 @@ def as_before_rebuild(
         if have_same_files(state, other, version) and rebuilt.is_same_as(version):
             return version
     return replace(version, digest=failed.digest)
+
+
+def undoes_only_rebuild(
+    state: State, release: Release, restored: Mapping[str, WorkloadVersion]
+) -> bool:
+    """Return True if `restored` differs from a release only by images from before a rebuild."""
+    current = release.workloads
+    if not restored.keys() <= current.keys():
+        return False
+    changed = [
+        (current[n], old) for n, old in restored.items() if not current[n].is_same_at_any_scale(old)
+    ]
+    return bool(changed) and all(
+        is_rebuilt_since(state, new.digest, old.digest)
+        and have_same_files(state, new, old)
+        and replace(new, digest=old.digest).is_same_at_any_scale(old)
+        for new, old in changed
+    )
+
+
+def is_rebuild_of(state: State, release: Release, earlier: Release) -> bool:
+    """Return True if a release has only rebuilt the images of an earlier one."""
+    return (
+        release.secrets == earlier.secrets
+        and release.workloads.keys() == earlier.workloads.keys()
+        and undoes_only_rebuild(state, release, earlier.workloads)
+    )
 
 
 def describe_unpatched(state: State, name: str) -> str:

@@ -240,8 +240,8 @@ async def test_plain_rollback_advises_the_option(site: Site, to: int, effect: st
     await site.release(2)
     assert (
         f"this rollback of web {effect}; to roll back only its containers, run instead: "
-        f"mill rollback web --keep-routes{option}"
-    ) in await site.roll_back(to)
+        f"mill rollback web --keep-routes{option}; once it has run, "
+    ) in str(await site.roll_back(to))
 
 
 async def test_plain_rollback_advises_no_command_that_is_useless(site: Site) -> None:

@@ -30,11 +30,18 @@ def advise_on_kept_routes(
             continue
         default = find_previous_revision(state, state.services[name], keeps_routes=True)
         command = f"mill rollback {name} --keep-routes"
-        if not keeps_containers and target != default:
-            command += f" --to {target.number}"
-        if hold:
-            command += " --hold"
-        advice = f"to roll back only its containers, run instead: {command}"
+        later_command = command
+        if not keeps_containers:
+            # This rollback's own revision has the target's containers, and may displace the target.
+            later_command += f" --to {state.services[name].last_revision + 1}"
+            if target != default:
+                command += f" --to {target.number}"
+        option = " --hold" if hold else ""
+        advice = (
+            f"to roll back only its containers, run instead: {command}{option}; once it has run, "
+            f"undo it first with: mill rollback {name} --to {live.number}, and then run: "
+            f"{later_command}{option}"
+        )
         if keeps_containers and default is None:
             advice = "no good revision has other containers, which --keep-routes would need"
         yield f"this rollback of {name} {' and '.join(effects)}; {advice}"

@@ -45,7 +45,9 @@ from reconciler.plan.releases.rollback_targets import (
     find_source_rollback_target,
 )
 from reconciler.plan.releases.running import find_release_of_revision
+from reconciler.plan.releases.same_code import is_rebuild_of, undoes_only_rebuild
 from reconciler.plan.releases.status import find_live_commit
+from reconciler.plan.releases.versions import get_version
 from reconciler.plan.rollback import (
     list_deploys_after,
     list_kept_task_warnings,
@@ -110,6 +112,11 @@ def read_service_rollback(request: RollbackRequest, state: State) -> DeployInten
         )
     passed = list({deploy.id: deploy for deploys in undone for deploy in deploys}.values())
     undoes_commit = any(deploy.origin.kind == "git" and deploy.committed for deploy in passed)
+    targets_by_name = dict(zip(names, targets, strict=True))
+    restored = {key: get_version(state, revision) for key, revision in targets_by_name.items()}
+    live = find_release_history(state, state.services[name].owner).live
+    if live and undoes_only_rebuild(state, live, restored):
+        undoes_commit = False
     notes = [
         format_hold_notice(source, advises_revert=undoes_commit)
         if hold or state.sources[source].hold
@@ -117,7 +124,6 @@ def read_service_rollback(request: RollbackRequest, state: State) -> DeployInten
         f"this rollback; use --hold to prevent that"
         for source in sources
     ]
-    targets_by_name = dict(zip(names, targets, strict=True))
     rejected = {}
     if request.keep_routes:
         for service_name, target in targets_by_name.items():
@@ -207,7 +213,12 @@ def read_source_rollback(request: SourceRollbackRequest, state: State) -> Deploy
     for service, revision in rollback_plan.revisions.items():
         _check_pinned_secrets_exist(service, revision, state, versions=False)
     target = release.description
-    if live and live.commit == release.commit and live.id != release.id and not only_undoes_hotfix:
+    only_undoes_rebuild = live is not None and is_rebuild_of(state, live, release)
+    if only_undoes_rebuild:
+        target += f" with its earlier images (release {release.id})"
+    elif (
+        live and live.commit == release.commit and live.id != release.id and not only_undoes_hotfix
+    ):
         target += f" with its earlier settings (release {release.id})"
     # A hotfix changes no secret, so undoing it keeps those that an earlier rollback has kept.
     keeps_secrets = request.keep_secrets or (
@@ -260,7 +271,9 @@ def read_source_rollback(request: SourceRollbackRequest, state: State) -> Deploy
             *rollback_plan.warnings,
             *advise_on_kept_routes(state, rerouted, hold=True),
             *advise_on_data(state, rollback_plan.desired_services),
-            format_hold_notice(name, advises_revert=not (only_undoes_hotfix or release.base)),
+            format_hold_notice(
+                name, advises_revert=not (only_undoes_hotfix or only_undoes_rebuild or release.base)
+            ),
         ),
     )
     return keep_running_secrets(state, intent)

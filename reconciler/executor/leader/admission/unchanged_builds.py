@@ -26,8 +26,13 @@ from reconciler.fsm.state import State
 from reconciler.language.build_block import built_image_name
 from reconciler.language.spec import Workload
 from reconciler.oci.build_reads import ContextTree
+from reconciler.plan.releases.image_rebuilds import is_rebuilt_since
 from reconciler.plan.releases.recorded_digests import iter_attempted_versions
-from reconciler.plan.releases.same_code import find_overridden_version, find_running_version
+from reconciler.plan.releases.same_code import (
+    find_overridden_version,
+    find_running_version,
+    has_settings_of,
+)
 from reconciler.plan.releases.versions import WorkloadVersion, get_version
 
 log = structlog.get_logger()
@@ -144,7 +149,7 @@ def _list_candidates(
     for spec in specs:
         if spec.build is None or spec.pull == "always":
             continue
-        own = _list_own_versions(spec.name, state, request)
+        own = _list_own_versions(spec, state, request)
         others = [
             *iter_attempted_versions(state, request.origin.source, spec.name, own),
             *relatives,
@@ -161,14 +166,23 @@ def _list_candidates(
     return candidates
 
 
-def _list_own_versions(name: str, state: State, request: DeployRequest) -> list[WorkloadVersion]:
+def _list_own_versions(
+    spec: Workload, state: State, request: DeployRequest
+) -> list[WorkloadVersion]:
     """Return a workload's running version and, after a manual change, its last committed one.
 
-    A commit prefers the latter: with that image, it leaves the rollback or the hotfix in place.
+    A commit prefers the latter: with that image, it leaves the rollback or the hotfix in place. A
+    commit that ends a rollback would deploy that image, so it does not prefer an undone rebuild.
     """
-    own = (find_running_version(state, name), find_overridden_version(state, name))
-    versions = list(filter(None, own))
-    return versions[::-1] if request.origin.kind == "git" else versions
+    running = find_running_version(state, spec.name)
+    committed = find_overridden_version(state, spec.name)
+    versions = list(filter(None, (running, committed)))
+    if running is None or committed is None or request.origin.kind != "git":
+        return versions
+    ends_rollback = spec.name in request.rollbacks or not has_settings_of(spec, committed.spec)
+    if ends_rollback and is_rebuilt_since(state, committed.digest, running.digest):
+        return versions
+    return versions[::-1]
 
 
 def _list_related_versions(
