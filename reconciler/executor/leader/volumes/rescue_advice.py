@@ -189,7 +189,16 @@ def _iter_choices(
     first only for a database.
     """
     rescue = group[0]
-    has_volume = any(not target.source for target in find_targets(rescue, spec))
+    # A service's name would select the data of its image's `VOLUME`.
+    needs_id = rescue.has_anonymous_volumes or rescue.service in with_orphans
+    keep = f"mill volume keep {rescue.id if needs_id else rescue.service}"
+    targets = find_targets(rescue, spec)
+    has_volume = any(not target.source for target in targets)
+    if targets and not has_volume and not rescue.failure:
+        # The record does not say whether these volumes cover all of the files.
+        covered = ", ".join(posixpath.join(rescue.path, *target.source) for target in targets)
+        yield f"To bring back the files in {covered}, run `{keep}`."
+        yield f"The rest applies only to files elsewhere in {rescue.path}."
     has_database = any(item.has_database for item in group)
     if spec and not has_volume:
         if not has_database:
@@ -203,13 +212,11 @@ def _iter_choices(
             f"{', '.join(str(rescue.new_path / path) for path in paths)} instead."
         )
     if not rescue.failure:
-        # A service's name would select the data of its image's `VOLUME`.
-        needs_id = rescue.has_anonymous_volumes or rescue.service in with_orphans
         if spec is None or spec.per_node:
             yield f"To add the data to a volume, run `mill volume keep {rescue.id} VOLUME`."
         else:
             when = "To bring the data back," if has_volume else "Deploy that, and then"
-            yield f"{when} run `mill volume keep {rescue.id if needs_id else rescue.service}`."
+            yield f"{when} run `{keep}`."
     if spec and not has_volume and has_database:
         yield _advise_disposal(group, spec)
 
