@@ -49,6 +49,7 @@ from reconciler.machine.leave_report import (
     build_leave_report,
     describe_deleted_logs,
     describe_effects,
+    may_be_member,
 )
 from reconciler.machine.teardown import (
     iter_node_files,
@@ -300,10 +301,11 @@ async def leave_cluster(
         await _wait_for_vote_release(installation, config)
     await _stop_agent(installation)
     print_message("cleaning up this machine ...")
+    needs_removal = force and may_be_member(config)
     _mark_node_removed(installation)
     failures = await rescue_remaining_containers(config)
     addresses = [] if force else await _list_remaining_addresses(config, nodes)
-    report = build_leave_report(config, addresses, failures)
+    report = build_leave_report(config, addresses, failures, needs_removal=needs_removal)
     await purge_node(installation, config)
     return report
 

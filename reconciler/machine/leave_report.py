@@ -21,6 +21,7 @@ from reconciler.fsm.state_records import CLUSTER_BACKUP_KEY, VolumeBackups, pers
 from reconciler.ledger.last_known_state import load_last_known_state
 from reconciler.machine import user_data
 from reconciler.node.config import NodeConfig
+from reconciler.node.membership_tracking import is_node_marked_removed
 from reconciler.plan.backups import find_backup_location
 from reconciler.plan.capacity import find_node_for_task_run
 from reconciler.plan.placement_constraints import common_eligible_nodes
@@ -28,12 +29,25 @@ from reconciler.plan.public_hosts import list_public_hosts
 
 
 class LeaveReport(msgspec.Struct, frozen=True):
-    """The lines to print after a leave. The `warnings` are about data that the cluster lacks."""
+    """The lines to print after a leave. The `warnings` are about data that the cluster lacks.
+
+    There are `steps` only if another node is known to remain.
+    """
 
     kept: list[str]
     warnings: list[str]
     steps: list[str]
     login: str
+
+
+def may_be_member(config: NodeConfig) -> bool:
+    """Return True unless the node knows that its cluster has removed it."""
+    if is_node_marked_removed(Path(config.data)):
+        return False
+    try:
+        return config.name in load_last_known_state(Path(config.data)).nodes
+    except Exception:  # noqa: BLE001  # a damaged node must still be able to leave
+        return True
 
 
 def describe_effects(config: NodeConfig, *, is_draining: bool) -> list[str]:
@@ -46,11 +60,12 @@ def describe_effects(config: NodeConfig, *, is_draining: bool) -> list[str]:
         yield from describe_local_stores(state, config.local_peer.host)
 
     def describe_data() -> Iterator[str]:
+        can_recover = is_draining or may_be_member(config)
         for directory, description in user_data.describe_container_data(Path(config.data)):
-            yield (
-                f"{description} does not move; to recover it first, press Ctrl-C and run: "
-                f"mill volume keep {directory.name}"
-            )
+            advice = f"to recover it first, press Ctrl-C and run: mill volume keep {directory.name}"
+            if not can_recover:
+                advice = "its files stay on this machine"
+            yield f"{description} does not move; {advice}"
 
     return [
         *_list_or_warn("the affected services, tasks and backups", describe_workloads),
@@ -114,7 +129,11 @@ def is_store_on_machine(location: str, host: str, backups: VolumeBackups) -> boo
 
 
 def build_leave_report(
-    config: NodeConfig, addresses: Sequence[str], failures: Sequence[str]
+    config: NodeConfig,
+    addresses: Sequence[str],
+    failures: Sequence[str],
+    *,
+    needs_removal: bool = False,
 ) -> LeaveReport:
     """Describe a node whose containers are removed, before its state is deleted.
 
@@ -134,7 +153,10 @@ def build_leave_report(
         login = _build_login_code(config, addresses) if addresses else ""
     except (OSError, ValueError) as error:
         warnings.append(f"cannot read the cluster's CA for a login line: {error}")
-    return LeaveReport(kept, warnings, _list_manual_steps(config, addresses), login)
+    steps = _list_manual_steps(config, addresses)
+    if steps and needs_removal:
+        steps.insert(0, f"once another node lists this one as down, run: mill remove {config.name}")
+    return LeaveReport(kept, warnings, steps, login)
 
 
 def _build_login_code(config: NodeConfig, addresses: Sequence[str]) -> str:

@@ -133,7 +133,7 @@ def test_leave_names_its_effects_and_its_rescues_return_with_the_machine(
     assert lines[4].startswith("  db stops for the copy of volume db")
     end = lines.index(CLEANUP[0])
     assert "--force" not in "".join(lines[:end])
-    assert [line for line in lines[end:] if "kept context" not in line] == [
+    assert [line for line in lines[end:] if " context " not in line] == [
         *CLEANUP,
         "  kept backups: DATA/store",
         KEPT_RESCUE,

@@ -7,10 +7,13 @@ from pathlib import Path
 import pytest
 
 from reconciler.api.token_formats import parse_login_code
+from reconciler.cli import contexts
+from reconciler.cli.commands import node_setup
 from reconciler.fsm.state_records import VolumeBackups
 from reconciler.language.spec import Volume
 from reconciler.machine import leave_report
 from reconciler.machine.installation import NodeInstallation, bootstrap_cluster
+from reconciler.node.membership_tracking import REMOVED_MARKER_FILE
 from tests.executor.rescues import rescue_files
 from tests.fsm.machine import make_cluster, make_service
 from tests.fsm.task_specs import deploy_tasks, make_task
@@ -103,3 +106,53 @@ def test_unreadable_state_and_failed_rescue_are_reported_and_hide_nothing(tmp_pa
 
     (installation.data_dir / "identity/ca.pem").unlink()
     assert not leave_report.build_leave_report(config, ["192.0.2.2:4400"], []).login
+
+
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_only_a_member_is_advised_to_recover_rescues_and_to_be_removed(
+    tmp_path: Path, is_removed: bool
+) -> None:
+    installation = NodeInstallation(tmp_path / "mill")
+    bootstrap_cluster(installation, "node-1", "127.0.0.1", lambda _cluster: None)
+    config = installation.load_config()
+    rescue_files(tmp_path, installation.data_dir / "rescues", {"app/uploads/a": "1"})
+    if is_removed:
+        (installation.data_dir / REMOVED_MARKER_FILE).touch()
+    _, rescue, _ = leave_report.describe_effects(config, is_draining=False)
+    assert ("mill volume keep" in rescue) != is_removed
+    report = leave_report.build_leave_report(
+        config, ["192.0.2.2:4400"], [], needs_removal=leave_report.may_be_member(config)
+    )
+    assert report.steps[0].endswith("mill remove node-1") != is_removed
+
+
+@pytest.mark.parametrize(
+    ("hosts", "has_other_nodes", "expected"),
+    [
+        ("ab", True, "  kept context shop in FILE, which now uses the remaining nodes"),
+        ("ab", False, "  kept context shop in FILE, although no other node is known to remain"),
+        (
+            "a",
+            True,
+            "  removed context shop, which named only this node; run further commands on another "
+            "node",
+        ),
+        ("a", False, ""),
+        ("", True, ""),
+    ],
+)
+def test_leave_says_what_became_of_the_context(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    hosts: str,
+    has_other_nodes: bool,
+    expected: str,
+) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    if hosts:
+        addresses = tuple(f"https://{host}:4400" for host in hosts)
+        contexts.save_and_select_context("shop", contexts.ClusterContext(addresses, "token"))
+    lines = node_setup._update_context("shop", "a:4400", has_other_nodes=has_other_nodes)
+    assert "".join(lines).replace(str(contexts.contexts_file_path()), "FILE") == expected
+    assert ("shop" in contexts.load_contexts().clusters) == ("kept" in expected)

@@ -538,22 +538,14 @@ def leave_current_cluster(
             installation, config, timeout, force, on_message, on_step, confirm
         )
     )
-    # Keep the context if other nodes remain, so they can still be managed from this machine.
-    has_other_nodes = contexts.remove_address_from_context(
-        config.cluster, f"https://{config.local_peer.api_address}"
+    context_lines = _update_context(
+        config.cluster, config.local_peer.api_address, has_other_nodes=bool(report.steps)
     )
     print_notice(
         settings,
         f"  {config.name} has left the cluster, and its state and containers were removed",
         *(f"  {line}" for line in report.kept),
-        *(
-            [
-                f"  kept context {config.cluster} in {contexts.contexts_file_path()}, which now "
-                "uses the remaining nodes"
-            ]
-            if has_other_nodes
-            else []
-        ),
+        *context_lines,
     )
     for warning in report.warnings:
         if settings.shows_progress:
@@ -569,6 +561,22 @@ def leave_current_cluster(
             f"mill login {report.login}",
         )
     return 0
+
+
+def _update_context(name: str, address: str, *, has_other_nodes: bool) -> list[str]:
+    """Remove a node that has left from its context, and return the lines that report the result."""
+    had_context = name in contexts.load_contexts().clusters
+    if contexts.remove_address_from_context(name, f"https://{address}"):
+        kept = f"  kept context {name} in {contexts.contexts_file_path()}"
+        if has_other_nodes:
+            return [f"{kept}, which now uses the remaining nodes"]
+        return [f"{kept}, although no other node is known to remain"]
+    if had_context and has_other_nodes:
+        return [
+            f"  removed context {name}, which named only this node; run further commands on "
+            "another node"
+        ]
+    return []
 
 
 def _confirm_recovery(installation: NodeInstallation, config: NodeConfig) -> None:
