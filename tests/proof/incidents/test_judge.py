@@ -103,8 +103,11 @@ def read_published_shares():
 def test_floors_are_near_the_published_shares():
     shares = read_published_shares()
     assert shares.keys() == INCIDENTS.keys()
+    # The floor of a share with a published range must not follow one good run.
+    text = (ROOT / "docs/internals/proof.md").read_text()
+    lowest = dict(re.findall(r"shares of `([\w-]+)` vary between (\d+) %", text))
     for name, (share, _) in shares.items():
-        assert 0 <= share - 100 * INCIDENTS[name].floor <= 10, name
+        assert float(lowest.get(name, share)) - 10 <= 100 * INCIDENTS[name].floor <= share, name
 
 
 def test_readme_shows_the_incident_in_which_mill_is_furthest_behind():
