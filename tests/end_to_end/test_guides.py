@@ -66,6 +66,7 @@ def list_substitutions(cluster: EndToEndCluster, directory: Path) -> dict[str, s
 def render_script(blocks: list[FencedBlock], substitutions: dict[str, str]) -> str:
     """Return a shell script that prints a marker before the output of each `sh` block."""
     script = "".join(
+        f"mkdir -p {Path(block.title).parent}\n"
         f"printf %s {shlex.quote(block.text)} > {block.title}\n"
         if block.title
         else f"echo '{_MARKER}{block}'\n{block.text}"

@@ -12,12 +12,13 @@ from reconciler.api.calls.deploys import CancelDeploy
 from reconciler.api.types.sources import AddSourceRequest
 from tests.end_to_end.conftest import EndToEndCluster, eventually
 from tests.git.push_cluster import init_clone
-from tests.images.build import push_image, server_image
+from tests.images.build import LayerFile, build_image, build_layer, push_image, server_image
 from tests.images.fake_registry import serve_fake_registry
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(300)]
 
 
+@pytest.mark.slow
 async def test_push_through_a_follower_says_what_it_waits_for(
     cluster: EndToEndCluster, tmp_path: Path
 ) -> None:
@@ -40,10 +41,11 @@ async def test_push_through_a_follower_says_what_it_waits_for(
         return match
 
     with serve_fake_registry() as registry:
-        image = server_image("stalled")
+        image = build_image([build_layer([LayerFile("stalled", b"data")])], {"Cmd": ["/stalled"]})
         registry.add_image("v1", image)
-        registry.add_image("v2", good := server_image("fetched"))
-        registry.stalled.update(image.blobs.keys() - good.blobs.keys())
+        registry.add_image("v2", server_image("fetched"))
+        # Only the layer stalls, because a pull knows its size once it has the JSON configuration.
+        registry.stalled.update(key for key, blob in image.blobs.items() if blob[:1] != b"{")
         name = f"{registry.host}/slow"
         try:
             await push_until(f"{name}:v1", "900G", "slow is waiting: .*memory")
