@@ -596,7 +596,8 @@ class NodeContainerRuntime:
         def progress(received: int, total: int | None) -> None:
             nonlocal reported_at
             if received == total or loop.time() - reported_at >= PROGRESS_INTERVAL_S:
-                reported_at = loop.time()
+                if total is not None:  # the first size is always sent, in case the pull stalls
+                    reported_at = loop.time()
                 send_report(
                     PullReport(
                         image=image,
