@@ -293,7 +293,7 @@ def select_cluster_backup(
 
 
 def _exclude_unknown_writers(snapshots: Sequence[ResticSnapshot]) -> list[ResticSnapshot]:
-    """Return a cluster's backups that name their writer, or only the newest if that names none.
+    """Return the backups that have a writer tag. If the newest has none, return only that one.
 
     Otherwise a cluster that moved, and then went back to an older version, would look like two.
     """
