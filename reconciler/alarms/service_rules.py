@@ -154,7 +154,7 @@ def evaluate_service_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
                 or available + _count_planned_gaps(state, spec, allocs, now_ms) >= desired
             ):
                 continue
-            # A failed deploy's replicas hold the room of those that will replace them.
+            # A failed deploy's replicas still reserve the capacity for their replacements.
             placed = len(live) + sum(a.is_routed_early and not a.live for a in allocs)
             if lost_node := _find_lost_node(state, allocs, live):
                 cause = f"node:{lost_node}"

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 _MAX_REMEMBERED_BUILD_LINES = 100
 """More build lines than a failure event repeats."""
 PULL_LINE_INTERVAL_S = 10.0
-"""A pull gets a line this often, so a short one gets none."""
+"""The interval between the progress lines of an image pull. A shorter pull prints none."""
 
 
 class DeployProgressFormatter:

@@ -428,7 +428,7 @@ class DevCluster(msgspec.Struct):
 
     async def reset(self, *, volumes: bool = False) -> list[Path]:
         """Delete the cluster's processes, containers, networks and state. Users' data is deleted
-        only if `volumes` is set. Return its directories that remain.
+        only if `volumes` is set. Return the data directories that remain.
         """
         if (
             not (self.data_dir / "dev.json").exists()

@@ -504,7 +504,7 @@ def can_receive_traffic_on_any_port(state: State) -> bool:
 
 
 def is_healthy_endpoint(state: State, alloc: Allocation) -> bool:
-    """Return True if Envoy and DNS offer a replica as a healthy one."""
+    """Return True if Envoy and the internal DNS list a replica as a healthy endpoint."""
     return is_healthy_and_released(alloc) or (
         alloc.status == "healthy" and is_service_in_first_deploy(state, alloc)
     )

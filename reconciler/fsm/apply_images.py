@@ -198,7 +198,7 @@ def record_build_inputs(state: State, command: c.RecordBuildInputs) -> State:
 
 
 def store_rebuilds(state: State, command: c.CommitDeploy) -> State:
-    """Store with each image that goes live when its workload was last rebuilt."""
+    """Store the time of a workload's last rebuild with each image that goes live."""
     for digest, rebuild in command.rebuilds:
         if image := state.images.get(digest):
             others = (item for item in image.rebuilds if item.workload != rebuild.workload)

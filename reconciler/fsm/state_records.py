@@ -428,7 +428,7 @@ class FieldChange(ImmutableRecord, frozen=True):
 
 
 class RejectedContainers(ImmutableRecord, frozen=True):
-    """A version of a service's containers that `mill rollback --keep-routes` has gone back past.
+    """A version of a service's containers that `mill rollback --keep-routes` has rolled back.
 
     `secrets` is set only if that rollback changed nothing but secrets.
     """
@@ -480,12 +480,12 @@ class ServiceChange(
     stops_first: bool = added_in_format(19, False)
     """Stop each replica before its replacement starts, in a rolling update or in its revert."""
     rejected_containers: tuple[RejectedContainers, ...] | None = ignorable_by_older_nodes(None)
-    """The service's whole list after this change, or None to leave the list as it is."""
+    """All of the service's rejected containers after this change, or None if unchanged."""
 
     @property
     def is_outside_git(self) -> bool:
-        """Whether the version is not its source's. A rebuild that keeps only a user's number of
-        replicas is `diverged` too, but names the source's spec.
+        """Whether this version differs from the one in its git source. A rebuild that only keeps a
+        manual replica count is also `diverged`, but has a `source_spec_hash`.
         """
         return self.diverged and not self.source_spec_hash
 
@@ -1255,7 +1255,7 @@ class Obstacle(ImmutableRecord, frozen=True):
     deploy: str = ""
     is_undecided: bool = False
     is_branch_missing: bool = ignorable_by_older_nodes(False)
-    """The source's last commit is then not at fault."""
+    """The branch does not exist, so the source's last commit must not be reported as failed."""
 
 
 class StageTraffic(ImmutableRecord, frozen=True, kw_only=True, since=8):
@@ -1804,7 +1804,7 @@ class RivalCluster(ImmutableRecord, frozen=True, kw_only=True):
     backup_ms: int
     since_ms: int = 0
     is_disk_copy: bool = ignorable_by_older_nodes(False)
-    """Neither was rebuilt: both were started from copies of one disk."""
+    """Whether both clusters were started from copies of one disk, rather than from a backup."""
 
 
 class BackupVerification(ImmutableRecord, frozen=True, kw_only=True, since=12):

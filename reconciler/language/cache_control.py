@@ -9,7 +9,7 @@ from reconciler.language.spec import Route, ServiceSpec
 
 CACHE_CONTROL = "cache-control"
 REVALIDATE = "no-cache, max-age=0"
-"""Fastly ignores `no-cache`, and would apply its default lifetime without the age."""
+"""Fastly ignores `no-cache`, and would apply its default lifetime without `max-age=0`."""
 
 _DIRECTIVE_RE = re.compile(r'(?:"(?:\\.|[^"\\])*"|[^,])+')
 _SHARING_RE = re.compile(r"public|s-maxage=.*", re.IGNORECASE)

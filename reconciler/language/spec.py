@@ -561,8 +561,9 @@ class ServiceSpec(Workload, frozen=True, forbid_unknown_fields=True, kw_only=Tru
     disposable_paths: tuple[str, ...] = added_in_format(18, ())
     max_unavailable: int = added_in_format(19, 0)
     restored_probe_host: str | None = added_in_format(19, None)
-    """The probe's `Host` after a rollback that kept newer routes; never set by a manifest. Unlike a
-    health setting, it makes no version, so the commit with the revert restarts nothing."""
+    """The probe's `Host` after a rollback that kept newer routes; never set by a manifest. It is
+    not part of the version, so a later `git revert` restarts nothing.
+    """
 
     @property
     def upgrade_volume_names(self) -> tuple[str, ...]:

@@ -1,4 +1,4 @@
-"""Say what `mill leave` affects, and what is left to do afterwards.
+"""Describe what `mill leave` affects, and what is left to do afterwards.
 
 The facts come from the node's own copy of the state, so they need neither a leader nor a quorum.
 """
@@ -29,7 +29,7 @@ from reconciler.plan.public_hosts import list_public_hosts
 
 
 class LeaveReport(msgspec.Struct, frozen=True):
-    """The lines to print after a leave. The `warnings` are about data that the cluster lacks.
+    """The lines to print after a leave. `warnings` are about data that only this machine has.
 
     There are `steps` only if another node is known to remain.
     """
@@ -91,7 +91,7 @@ def describe_stopping_services(state: State, node: str, *, is_draining: bool) ->
 
 
 def describe_unplaceable_tasks(state: State, node: str) -> Iterator[str]:
-    """Name the tasks that could not start without a node, even once its volumes have moved."""
+    """Name the tasks that fit no node except `node`, even after its volumes have moved."""
     remaining = replace(
         state,
         nodes={name: record for name, record in state.nodes.items() if name != node},
@@ -137,7 +137,7 @@ def build_leave_report(
 ) -> LeaveReport:
     """Describe a node whose containers are removed, before its state is deleted.
 
-    `addresses` are the APIs of the remaining nodes, if known. `failures` are those of the removal.
+    `addresses` are the remaining nodes' APIs, if known. `failures` are the failed rescues.
     """
     data_dir = Path(config.data)
     kept = [f"kept volume data: {path}" for path in user_data.list_volume_dirs(data_dir)]

@@ -163,8 +163,8 @@ def list_data_mismatches(state: State) -> Iterator[str]:
 
 
 def list_volumes_started_empty(state: State) -> Iterator[str]:
-    """Yield a step for each volume of the original that has no item, because it had no backup and
-    none was expected.
+    """Yield a manual step for each volume of the original cluster that started empty, because it
+    had no backup and none was expected.
     """
     for name in sorted(mounts_by_volume(state)):
         record = state.volumes.get(name)

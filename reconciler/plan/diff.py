@@ -333,7 +333,7 @@ def _diff_service(
         if desired.digest not in (live.digest, committed_digest):
             return _diff_keeping_scale(desired, live, state, owner)
         if desired.spec.replicas != state.specs[live.spec_hash].replicas:
-            # With this image, the scaling stays.
+            # With the committed digest, the service keeps its manual replica count.
             desired = replace(desired, digest=committed_digest)
     if (committed and committed == desired.digest) or (
         not discard_hotfix and _should_keep_hotfix(desired, service, owner, state)

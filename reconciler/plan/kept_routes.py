@@ -52,10 +52,10 @@ def describe_kept_rules(target: ServiceSpec, live: ServiceSpec, revision: int) -
 
 
 def _pair_routes(target: ServiceSpec, live: ServiceSpec) -> Iterator[tuple[str, Route, Route]]:
-    """Yield each address that reaches the containers, with its earlier route and its live one.
+    """Yield each proxied host and path, with its earlier route and its live one.
 
-    A new host is compared with the target's first host. The paths of both count, because removing
-    the route `/admin` leaves its requests to the route `/`.
+    A new host is compared with the target's first host. The paths of both specs count, because
+    removing the route `/admin` leaves its requests to the route `/`.
     """
     earlier = _group_by_host(target)
     first_host = next((route.host for route in target.routes if not route.redirect), "")

@@ -588,8 +588,8 @@ def _reserve_capacity_in_place(
 ) -> list[str] | CapacityShortage:
     """Put each new replica in the place of its slot's old one, or else into free capacity.
 
-    No slot uses capacity that another slot frees, because health decides their order only later.
-    If the replicas do not fit, reserve nothing and return the shortage.
+    No slot uses capacity that another slot frees, because the rollout orders the slots later, by
+    health. If the replicas do not fit, reserve nothing and return the shortage.
     """
     replicas_per_node: Counter[str] = Counter()
     node_by_slot: dict[int, str] = {}

@@ -353,7 +353,7 @@ class RolloutReservation:
         yield from sorted(peak.items())
 
     def _compute_added_usage(self, spec: ServiceSpec, slot: int, node: str) -> ResourceUsage:
-        """Return a new replica's usage, less that of an old one which stops first on its node."""
+        """Return a new replica's usage, minus that of the old replica if it stops first there."""
         usage = _replica_usage(spec)
         old = self._old_by_slot.get(slot)
         if self._change.stops_first and old is not None and old.node == node:

@@ -257,7 +257,7 @@ def _desired_service_for(state: State, service: Service, revision: Revision) -> 
     change = origin.find_service_change(service.name) if origin else None
     committed = state.specs.get(change.source_spec_hash) if change else None
     if committed and live and live.replicas != spec.replicas:
-        spec = replace(spec, replicas=committed.replicas)  # a rebuild kept a scaling that has ended
+        spec = replace(spec, replicas=committed.replicas)  # drop an outdated manual scaling
     sourced = state.specs.get(service.source_spec_hash)
     release = find_release_history(state, service.owner).live
     if release and (version := release.services.get(service.name)) and version.hotfixes:

@@ -1,4 +1,4 @@
-"""Choose the replica that stops next in an update with `max_unavailable`, or in its undoing. Pure.
+"""Choose the replica that stops next in an update with `max_unavailable`, or in its rollback. Pure.
 
 A *leftover* is a replica of a failed or reverted deploy that serves until the old version is back.
 """
@@ -14,9 +14,9 @@ from reconciler.plan.serving import is_serving
 
 
 def select_slot_to_stop(allocs: Sequence[Allocation], slots: Collection[int]) -> int | None:
-    """Return the one of `slots` that serves least well, or None if no other serves as well as it.
+    """Return the least healthy of `slots`, or None if that would stop the last healthy replica.
 
-    `allocs` are the service's allocations of all versions.
+    Without a healthy replica, the last busy one stays. `allocs` includes all versions.
     """
     serving = {alloc.slot for alloc in allocs if is_serving(alloc)}
     healthy = {alloc.slot for alloc in allocs if is_serving(alloc) and not alloc.is_busy}
@@ -28,10 +28,10 @@ def select_slot_to_stop(allocs: Sequence[Allocation], slots: Collection[int]) ->
 def select_leftover_to_stop(
     allocs: Sequence[Allocation], leftovers: Sequence[Allocation]
 ) -> Allocation | None:
-    """Return the leftover that makes room for the old version now, if any.
+    """Return the leftover to stop now to free capacity for the old version, if any.
 
-    None stops while another replica starts, stops or fails. So an old version that does not start
-    costs one replica.
+    No leftover stops while another replica is starting, stopping or unhealthy. So if the old
+    version does not start, the service loses only one replica.
     """
     if any(alloc.status != "healthy" for alloc in allocs):
         return None

@@ -74,7 +74,7 @@ async def _add_result_of_roll_forwards(
 async def follow_deploy_with_progress(
     backend: ApiServerDependencies, deploy_id: str, after: int
 ) -> AsyncGenerator[Event | BuildOutputEvent | PullUpdate, None]:
-    """Yield a deploy's events, with the build output and pull progress that the log lacks."""
+    """Yield a deploy's events from the Raft log, plus its build output and pull progress."""
     events: AsyncGenerator[Event | BuildOutputEvent, None] = follow_deploy_events(
         backend.ledger, deploy_id, after
     )

@@ -109,7 +109,7 @@ class GitSourceOperations(msgspec.Struct, frozen=True):
         )
 
     async def find_ancestor(self, name: str, commit: str, live: str) -> str | None:
-        """Return the full id of `commit` if `live` is known to descend from it, or else ""."""
+        """Return the full id of `commit` if `live` descends from it, "" if not, None if unknown."""
         return await self._require_controller().requests.find_ancestor(name, commit, live)
 
     async def resolve_refs(self, name: str, refs: Sequence[str]) -> Mapping[str, str]:

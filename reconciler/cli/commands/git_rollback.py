@@ -324,7 +324,7 @@ class _AwaitedCommit:
     def __init__(self, client: Client, commit: str, or_later: bool) -> None:
         self.commit = commit
         self.source_warnings: tuple[str, ...] = ()
-        self.own_warnings: tuple[str, ...] = ()  # set once a later commit has overtaken it
+        self.own_warnings: tuple[str, ...] = ()  # set if a later commit has been deployed instead
         self._client = client
         self._or_later = or_later
         self._last_seen: object = None

@@ -516,7 +516,7 @@ def leave_current_cluster(
         print_notice(settings, f"  {text}")
 
     def on_step(step: ProgressEventData) -> None:
-        if not outages:  # a new leader repeats them
+        if not outages:  # a new leader sends the list of outages again
             outages.extend(step.outages)
             print_notice(settings, *(f"  {outage}" for outage in outages))
         print_notice(settings, *format_drain_step(step))

@@ -590,9 +590,9 @@ def build_dynamic_filter_config_reference(name: str, *, access_log_enabled: bool
 def build_dynamic_connection_manager_config(name: str, *, access_log_enabled: bool) -> Any:
     """Build the TypedExtensionConfig that serves a connection manager over ECDS.
 
-    Its name includes a digest, so that other settings replace the filter chains. Envoy can crash if
-    it updates the manager of a chain that has outlived its first listener. Open connections would
-    also keep their old filters, and a CDN's may last for days.
+    Its name includes a digest, so that a change of settings replaces the filter chains. An update
+    in place can crash Envoy if the chain has outlived its first listener. It would also leave open
+    connections with their old filters, and a CDN's connections may last for days.
     """
     manager = build_http_connection_manager_filter(name, access_log_enabled=access_log_enabled)
     config = json_format.ParseDict(manager, extension_pb2.TypedExtensionConfig())

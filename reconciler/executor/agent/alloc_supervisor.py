@@ -452,7 +452,7 @@ class AllocSupervisor:
             if not report.is_coming_up:
                 self.shut_down_allocs.discard(report.alloc)
             if report.phase == "exited" and report.was_node_full:
-                # The exit may end a deploy, whose outcome must name the other victims.
+                # The exit may fail a deploy, whose outcome must name all OOM-killed containers.
                 for request in self.list_running_requests():
                     if read_hits := self._runtime.get_health_probe_target(request).limit_hits:
                         self._actors[request.alloc].report_limit_hits(read_hits())
@@ -491,8 +491,7 @@ LIMITS_POLL_INTERVAL_S = 6.0
 """The kernel's counters are polled because containerd's events miss the process limit, and
 everything that happens while the agent is down."""
 MAX_OVERDUE_PROBE_MS = 10_000
-"""The limit on an extra probe for an overdue first pass. `timeout` may allow minutes for the
-`startup` command, and the service may be down meanwhile."""
+"""Limits a deploy's final probe after `startup` has passed, because `timeout` may be minutes."""
 STOP_RETRY_DELAY_S = 2.0
 EXCLUSIVE_POLL_INTERVAL_S = 0.05
 

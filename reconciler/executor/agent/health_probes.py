@@ -137,10 +137,10 @@ class ProbeTarget(msgspec.Struct, frozen=True):
     is None for a simulated container. `can_poll_port`: `make_socket` returns real sockets, with
     which the supervisor can wait for the port to open. `command_start_s`: the time that `run` may
     take in addition to the timeout, which it then applies itself. `mask` removes the container's
-    secrets from its responses; `run` has applied it already. `has_exited_unseen`: its processes
-    are gone, and the runtime cannot report that. `on_healthy` is called with the seconds since the
+    secrets from its responses; `run` has applied it already. `has_exited_unseen`: its processes are
+    gone, and the runtime cannot report that. `on_healthy` is called with the seconds since the
     container became healthy. `startup_record` is the file that records the pass of the `startup`
-    command. It outlasts the agent, but not this start of the container.
+    command. The file survives a restart of the agent, but not of the container.
     """
 
     address: str
@@ -504,7 +504,7 @@ async def _read_body_start(connection: h11.Connection, sock: socket.socket) -> s
 
 class HealthTracker(msgspec.Struct):
     """Derives health from consecutive probe results. `healthy` is None until a pass or the
-    deadline. With a `startup` command, `stage` says which pass is still missing.
+    deadline. With a `startup` command, `stage` says which probe has yet to pass.
     """
 
     probe: ProbeConfig

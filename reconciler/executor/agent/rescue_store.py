@@ -38,7 +38,7 @@ WRITE_FAILURE = "the node's disk is short of space for a new image or push"
 class RescueStore:
     """The rescues in `directory`. `on_change` is called when `reports` changes.
 
-    `is_disposable` must not wait, and returns False if it cannot tell.
+    `is_disposable` must not block, and returns False if it cannot tell.
     """
 
     def __init__(
@@ -109,7 +109,7 @@ class RescueStore:
             if freed_bytes + deferred_bytes >= missing_bytes and not excess:
                 break
             if rescue.id in self._readers:
-                deferred_bytes += rescue.bytes  # it is deleted later, and no other in its place
+                deferred_bytes += rescue.bytes  # being read: delete it later, not another rescue
             elif rescue.bytes:
                 await self._evict(rescue, excess or WRITE_FAILURE)
                 freed_bytes += rescue.bytes

@@ -1,4 +1,4 @@
-"""End a new replica's time as the OOM killer's first choice, once it gets traffic."""
+"""Restore the usual OOM score of a new replica once it gets traffic."""
 
 from __future__ import annotations
 

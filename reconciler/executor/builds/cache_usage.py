@@ -9,7 +9,7 @@ import grpc
 from reconciler.executor.builds.generated import control_pb2 as pb
 
 MEASURE_TIMEOUT_S = 10.0
-"""BuildKit walks the files of each new layer. The result only words a warning."""
+"""BuildKit walks the files of each new layer. The result is only used in a warning."""
 
 
 async def measure_cache_use(address: str, started_ns: int) -> int:

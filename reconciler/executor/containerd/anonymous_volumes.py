@@ -45,7 +45,7 @@ METADATA_FILE = "about.json"
 DATA_DIR = "data"
 SERVICE_LABEL = "mill.service"
 REPORT_TIMEOUT_S = 1.0
-"""How long a removal waits until its orphaned data is reported, so that a drain can name it."""
+"""How long a container's removal waits to report its orphaned data, so that a drain can list it."""
 PathParts = tuple[str, ...]
 
 

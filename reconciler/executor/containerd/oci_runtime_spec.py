@@ -169,7 +169,7 @@ class ContainerSpec(ContainerSettings, frozen=True, kw_only=True):
     leaves: bool = False
     is_disposable: bool = False
     yields_memory: bool = False
-    """Start with the highest OOM score. Restarts reuse the OCI spec, so that has the usual one."""
+    """Start with the highest OOM score. The OCI spec keeps the usual score, for restarts."""
     confined: bool = True
 
 

@@ -1,4 +1,4 @@
-"""Give the processes of a container that has yielded memory their usual OOM score."""
+"""Restore the usual OOM score in a container that was started with `yields_memory`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from reconciler.util.disposable_processes import DISPOSABLE_OOM_SCORE
 from reconciler.util.processes import pids_in_cgroup
 
 MAX_PASSES = 10
-"""A process may fork before its turn in a pass. The limit is for one that raises its own score."""
+"""A process may fork before its score is lowered. The limit covers one that raises it again."""
 
 
 async def restore_oom_score(client: ContainerdClient, container_id: str) -> None:

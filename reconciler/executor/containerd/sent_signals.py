@@ -34,7 +34,7 @@ class SentSignal(msgspec.Struct, frozen=True):
 
 
 def get_bundle_dir(client: ContainerdClient, container_id: str) -> Path:
-    """Return the directory that lasts exactly as long as a container's current start."""
+    """Return a container's bundle directory, which each start of the container creates anew."""
     return daemon_paths(client.runc_root.parent).bundles_dir / client.namespace / container_id
 
 

@@ -193,7 +193,7 @@ class WrittenFileSearch:
             directory.has_generated_code = True
 
     def _was_written_while_healthy(self, path: Path, status: os.stat_result) -> bool:
-        """Judge a file whose ctime is that of a later start, which may have run chown or chmod."""
+        """Check a file's mtime and birth time, because a later start's chown changes its ctime."""
         return any(
             time_ns <= status.st_ctime_ns and bisect_left(self._health_changes_ns, time_ns) % 2
             for time_ns in (status.st_mtime_ns, read_birth_time_ns(path))
@@ -275,7 +275,7 @@ class WrittenFileSearch:
 
 
 def _has_programs(directory: WrittenDirectory) -> bool:
-    """Tell compiled code from uploads, among which a few files or directories may have programs.
+    """Return True if a directory holds compiled code, not uploads that include a few programs.
 
     A service without a health check is healthy before it has compiled its code.
     """

@@ -1,4 +1,4 @@
-"""Add warnings to a deploy's output, and keep the lasting ones in its record."""
+"""Add warnings to a deploy's output, and store those that still matter later in its record."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ from reconciler.ledger.replicated_state import Ledger
 KEPT_WARNINGS_FORMAT = 8
 """The first format in which a deploy's record keeps the warnings of its stages."""
 MAX_KEPT_WARNINGS = 30
-"""Containers cause these warnings, and every snapshot and list of deploys has the record."""
+"""Each container may add warnings, and the record is in every snapshot and list of deploys."""
 
 _locks = WeakValueDictionary[tuple[Ledger, str], asyncio.Lock]()
-"""By deploy. Its tasks and containers warn concurrently, and each would find room in the record."""
+"""One lock per deploy, so that concurrent warnings cannot exceed MAX_KEPT_WARNINGS."""
 
 
 async def add_lasting_warning(

@@ -11,7 +11,7 @@ from reconciler.plan.serving import has_healthy_replica, has_taken_over
 
 
 def should_yield_memory(state: State, alloc: Allocation) -> bool:
-    """Return True if a starting replica must be killed before the healthy version beside it."""
+    """Return True if the OOM killer should choose a starting replica before the healthy old one."""
     deploy = state.deploys.get(alloc.deploy)
     change = deploy.find_service_change(alloc.service) if deploy else None
     if deploy is None or change is None or has_taken_over(alloc):
@@ -33,7 +33,7 @@ def runs_two_versions(change: ServiceChange) -> bool:
 
 
 def _is_ordinary_release(state: State, origin: DeployTrigger, change: ServiceChange) -> bool:
-    """Return False for a remedy, which must be able to replace a version that leaks memory."""
+    """Return False for a rollback, revert or hotfix, which must replace even a leaking version."""
     if origin.kind == "git":
         return not (is_revert_message(origin.subject) or _restores_earlier_version(state, change))
     return origin.kind == "manual" and change.owner == MANUAL_OWNER

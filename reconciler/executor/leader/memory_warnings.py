@@ -30,7 +30,7 @@ MemoryUsageByNode = Mapping[str, ContainerMemoryUsage]
 
 
 class _Measurements(NamedTuple):
-    """The bytes of each service's largest live replica, and those left on each node."""
+    """The bytes used by each service's largest live replica, and the free bytes of each node."""
 
     used: Counter[str]
     free: dict[str, int]

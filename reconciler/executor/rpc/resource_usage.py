@@ -52,7 +52,7 @@ class ResourceUser(VersionedStruct, frozen=True):
 
 
 class ContainerMemoryUsage(VersionedStruct, frozen=True):
-    """The memory that a node has left for containers, and its largest ones, without file caches."""
+    """A node's free memory for containers, and its largest containers. File caches are excluded."""
 
     free_bytes: int
     largest: tuple[ResourceUser, ...]

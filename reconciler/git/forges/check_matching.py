@@ -97,7 +97,7 @@ class UnlistedJobs(NamedTuple):
 
 
 class CheckReport(NamedTuple):
-    """Everything that a forge says about a commit. With `lists_workflows`, none is omitted."""
+    """Everything that a forge says about a commit. `lists_workflows`: no workflow is omitted."""
 
     checks: list[ReportedCheck]
     unlisted: list[UnlistedJobs]
@@ -180,7 +180,7 @@ def _combine_outcomes(name: str, matches: Sequence[ReportedCheck]) -> CheckOutco
 def decide_workflow_outcomes(
     names: Sequence[str], report: CheckReport, later: CheckReport
 ) -> dict[str, CheckOutcome]:
-    """Return the workflows of a commit that have passed, or whose required checks have not.
+    """Map each workflow of an earlier commit to the outcome of its required checks.
 
     `later` is the report of the commit to deploy, which shows whether a name means a job.
     """
@@ -202,7 +202,7 @@ def decide_workflow_outcomes(
         required.update(jobs.outcome for jobs in unlisted if any(map(jobs.may_match, job_names)))
         worst = next((outcome for outcome in _WORST_FIRST if outcome in required), None)
         if worst is None:
-            # Its jobs were not read because it has passed, or it no longer has a required one.
+            # The jobs were not read because the workflow passed, or none of them is required.
             if {check.outcome for check in checks} - {"skipped"} == {"passed"}:
                 outcomes[workflow] = "passed"
         elif worst == "passed" or any(c.rank not in (MANUAL_RANK, SCHEDULE_RANK) for c in checks):

@@ -230,7 +230,7 @@ def find_commit_status(state: State, source: Source, https_port: int = 443) -> C
 
 
 def _is_cancelled_preview(state: State, source: Source) -> bool:
-    """Return True if the last deploy of a preview's head was cancelled, as its removal does."""
+    """Return True if a preview's last deploy of its head was cancelled, as by its removal."""
     if not is_preview(state, source.name):
         return False
     deploy = find_last_deploy_of_commit(state, source.name, source.head)

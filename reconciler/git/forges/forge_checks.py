@@ -42,7 +42,8 @@ class CheckResults(msgspec.Struct, frozen=True):
 
     `reasons` explains some of the outcomes. `reported` has the names that the forge reports; it is
     complete if a required name is missing, or none is required. `report` is set if it has the
-    commit's workflows. `unpassed` are those whose newest result, on an earlier commit, is no pass.
+    commit's workflows. `unpassed` are the workflows whose last run, on an earlier commit, has not
+    passed.
     """
 
     outcomes: dict[str, CheckOutcome]

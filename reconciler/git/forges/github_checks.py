@@ -238,7 +238,7 @@ async def _read_jobs(
             for job in awaited
             if job.is_literal and unlisted.outcome == "pending"
         )
-    if unlisted.rank == rank:  # an invalid workflow file blocks no later commit either
+    if unlisted.rank == rank:  # so that an invalid workflow file blocks no later commit
         unlisted = unlisted._replace(workflow=run.label)
     report.unlisted.append(unlisted)
 

@@ -1,4 +1,4 @@
-"""Report to the forge that a branch has no preview, because all places are in use."""
+"""Report to the forge that a branch has no preview, because the limit of previews is reached."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from reconciler.util.containment import await_contained
 log = structlog.get_logger()
 
 MAX_WAITING_STATUSES = 50
-"""A repository may have thousands of branches, and each new leader sends these again."""
+"""A repository may have thousands of branches, and each new leader sends their statuses again."""
 
 
 class WaitingPreviewStatuses:

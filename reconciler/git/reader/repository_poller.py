@@ -87,7 +87,7 @@ BUILD_CONTEXT_LIMITS = GitReadLimits(
 MAX_CONCURRENT_FETCHES, MAX_CONCURRENT_PREVIEW_FETCHES = 3, 2
 """Each fetch may use the whole memory limit. Previews have separate slots, to delay no source."""
 MAX_CONCURRENT_BACKGROUND_FETCHES = 2
-"""No deploy waits for a query `in_background`, which takes neither its lock nor its slot."""
+"""Queries with `in_background` have separate slots and take no lock, so they delay no deploy."""
 SHARED_POLL_WINDOW_S = 0.01
 """How long a poll waits for others of the same repository, which `PollSchedule` starts together."""
 

@@ -15,7 +15,7 @@ _FULL_ID_CHARS = 40
 
 
 class AncestorLookups:
-    """Shares and remembers the result for each pair of commits, unless it is unknown.
+    """Runs one lookup at a time for each pair of commits, and caches every definite result.
 
     A commit that the server lacks costs several fetches, and a waiting client repeats its request.
     """
@@ -70,8 +70,8 @@ class AncestorLookups:
             credentials=live.credentials,
             in_background=True,
         )
-        # To rule an ancestor out takes the whole history, so first check for a commit that is new.
-        # That fails alike for an unknown commit and in an outage; the second check tells which.
+        # Ruling out an ancestor takes the whole history, so first check whether `commit` is newer.
+        # An unknown commit and an outage both fail that check; the second check tells them apart.
         if await check(live.commit, commit) is True:
             return ""
         is_ancestor = await check(commit, live.commit)

@@ -175,7 +175,7 @@ def list_commits_waiting_for_place(
     waiting: Iterable[str],
     refs: Mapping[str, str],
 ) -> list[tuple[str, str]]:
-    """Return the future preview's name and the commit of each ref that waits only for a place.
+    """Return the preview name and commit of each ref that waits only for the limit of previews.
 
     A branch at the source's own head is new or merged, so it is left out.
     """

@@ -259,7 +259,7 @@ class ReleaseGateEvaluator:
         return self._logs[since, commit]
 
     async def _add_later_commits(self, source: Source, verdict: GateVerdict) -> GateVerdict:
-        """Name the commits behind an approved one that waits, because one of them may fix it."""
+        """Add the commits that follow an approved, waiting commit, because they may fix it."""
         if verdict.is_open or not find_approval(source, verdict.commit):
             return verdict
         history = await self._read_log(source, verdict.commit, verdict.branch_head)

@@ -171,7 +171,7 @@ class SourceRequests:
 
     async def find_ancestor(self, name: str, commit: str, live: str) -> str | None:
         """Return the full id of `commit`, which may be abbreviated, if the repository shows that
-        `live` descends from it, and otherwise "". Return None if it cannot be read.
+        `live` descends from it, and otherwise "". Return None if the repository is unreachable.
         """
         source = get_source(self._ledger.state, name)
         if self._ancestors is None or self._ledger.state.drill:

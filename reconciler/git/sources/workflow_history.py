@@ -1,7 +1,7 @@
 """Find the workflows that have not passed since a source's running commit.
 
 With path filters, a workflow runs only for the commits that change its files. A later commit still
-contains the code that it has failed on.
+contains the code on which the workflow failed.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class WorkflowHistory:
     ) -> CheckResults | ChecksUnavailable:
         """Return a commit's checks and, if they have passed, the workflows that still block it.
 
-        `read` is used for each commit that decides the result. Older readings do for the others.
+        `read` fetches the checks of each commit that affects the result. The others may be cached.
         """
         results = await read(commit)
         if isinstance(results, ChecksUnavailable) or not results.have_passed:
@@ -86,7 +86,7 @@ class WorkflowHistory:
             return await self._list_undeployed_commits(source, commit, commit)
         deployed = {source.applied}
         if source.applied not in commits:
-            # After a force push, the repository may no longer have that commit. All then count.
+            # After a force push, the running commit may be gone. All listed commits then count.
             ancestors = await self.list_earlier_commits(source, source.applied)
             deployed.update(() if isinstance(ancestors, RepositoryUnreachable) else ancestors)
         return tuple(takewhile(lambda sha: sha not in deployed, commits))

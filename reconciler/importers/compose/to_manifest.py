@@ -278,7 +278,7 @@ def infer_dependencies(services: list[ImportedService]) -> dict[str, set[str]]:
 
 
 def convert_lifecycle_settings(service: ImportedService, dependencies: set[str]) -> None:
-    """Convert `depends_on`, the health check, the replica count and the settings of a stop."""
+    """Convert `depends_on`, the health check, the replica count and the stop settings."""
     block = service.block
     if dependencies:
         block.attributes["depends_on"] = sorted(dependencies)

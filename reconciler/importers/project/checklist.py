@@ -87,7 +87,7 @@ class Checklist(msgspec.Struct):
     has_uncontrolled_caching: bool = False
     """Whether the server sends files with ETag and Last-Modified, but without Cache-Control."""
     port: int = 0
-    """The port on which a framework is configured to listen, or 0 if no framework decides."""
+    """The port on which a framework is configured to listen, or 0 if none sets a port."""
     needs_sticky_route: bool = False
 
     def set_default(self, variable: str, value: str, reason: str) -> None:

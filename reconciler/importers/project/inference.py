@@ -16,7 +16,7 @@ _LIBRARY_RE = re.compile(
     r"|tflite-runtime|scikit-learn|xgboost|lightgbm|catboost|@tensorflow/tfjs-node(-gpu)?"
 )
 MAX_WATCH_MINUTES = 10
-"""A watch delays the next release. With rarer probes, its own last probe finds a hang."""
+"""A watch delays the next release. If probes are rarer, the watch's final probe finds a hang."""
 
 
 def has_inference_library(dependencies: Iterable[str]) -> bool:

@@ -69,7 +69,7 @@ SLOW_READ_WAIT_S = 3.0
 MAX_REPORTED_FILE_SYSTEMS = 20
 POLLS_PER_MEMORY_CHECK = 2
 MAX_REPORTED_CONTAINERS = 10
-"""Keeps heartbeats small. Each further container has under a tenth of the memory in use."""
+"""Keeps heartbeats small. An omitted container uses under a tenth of the memory in use."""
 SHM_PATH = "/dev/shm"  # noqa: S108  # a path inside the container
 
 
@@ -331,7 +331,7 @@ class ResourceMonitor:
         self._memory_users = self._rank_containers(state, _read_memory_bytes) if is_low else ()
 
     def _measure_memory(self, state: State) -> ContainerMemoryUsage | None:
-        """Measure the containers against the machine's memory and their common limit. Blocks."""
+        """Measure the containers' memory, and how much is free within their limit. Blocks."""
         usage = read_machine_usage(self._data)
         if usage is None:
             return None

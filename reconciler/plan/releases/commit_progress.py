@@ -93,8 +93,8 @@ def find_last_deploy_of_commit(state: State, source: str, commit: str) -> Deploy
 
 
 def list_deploys_with_current_warnings(state: State, source: str, commit: str) -> list[Deploy]:
-    """Return the last deploy of `commit`. Without one, return those of the live versions, and the
-    last attempt, rollback and automatic rollback since then.
+    """Return the last deploy of `commit`. If `commit` is empty, return the deploys of the live
+    versions, and the last commit deploy, rollback and automatic rollback since then.
     """
     if commit:
         last = find_last_deploy_of_commit(state, source, commit)
@@ -115,7 +115,7 @@ def list_deploys_with_current_warnings(state: State, source: str, commit: str) -
 
 
 def _find_first_release_of_versions(history: ReleaseHistory, release: Release) -> Release:
-    """Go back past the releases that changed no workload, as a commit to the README does."""
+    """Return the release that introduced the versions, skipping releases that changed none."""
     for earlier in reversed(history.commit_releases):
         if earlier.state == "rolled_back" or deploy_order(earlier.deploy) >= deploy_order(
             release.deploy

@@ -89,7 +89,7 @@ def list_containers_to_avoid(state: State, service: Service) -> list[RejectedCon
 def list_containers_after(
     state: State, service: Service, target: Revision
 ) -> list[RejectedContainers]:
-    """Return the containers that a rollback to `target` goes back past."""
+    """Return the container versions of the revisions that a rollback to `target` undoes."""
     passed = []
     for revision in service.revisions:
         if revision.number > target.number and not has_same_containers(state, revision, target):
@@ -110,8 +110,8 @@ def with_rejected_containers(
 ) -> ServiceChange:
     """Record in a change the containers that are rejected after it.
 
-    A user accepts containers again by choosing them in a rollback, or by deploying them without
-    other routes. A new domain that happens to bring them back is no such decision.
+    A user accepts rejected containers again by rolling back to them, or by deploying them with
+    unchanged routes. A commit that adds a domain and happens to bring them back does not count.
     """
     live = state.live_spec(change.service)
     if spec is None or live is None:

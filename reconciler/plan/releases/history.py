@@ -147,13 +147,13 @@ class ReleaseHistory(msgspec.Struct, frozen=True):
 
     `services` holds the version that the source last deployed for each service. It differs from the
     live release if a later release was only partly reverted. `undone_rollback` is a user's rollback
-    that its watch has undone, until a commit or another rollback follows. `failed_rollbacks`
-    are all that were undone. `marked_versions` are the versions that rollbacks of single services
-    went back past, or failed to return to, unless a commit has deployed them again.
-    `decisive_deploys` have overruled an earlier record, or hold the result of a service's watch.
-    `masked_watches` ran beside a hotfix, by commit. `hotfixed` are the workloads that run one now.
-    `rolled_forward` are the services that have rolled forward to the version of a failed commit.
-    `rejected_containers` are those that `mill rollback --keep-routes` has left, by service.
+    that its watch has undone, until a commit or another rollback follows. `failed_rollbacks` are
+    all that were undone. `marked_versions` are the versions that rollbacks of single services went
+    back past, or failed to return to, unless a commit has deployed them again. `decisive_deploys`
+    have overruled an earlier record, or hold the result of a service's watch. `masked_watches` ran
+    beside a hotfix, by commit. `hotfixed` are the workloads that run one now. `rolled_forward` are
+    the services that have rolled forward to the version of a failed commit. `rejected_containers`
+    are the versions that `mill rollback --keep-routes` has undone, by service.
     """
 
     releases: dict[str, Release] = {}

@@ -48,7 +48,7 @@ def predates_rebuild(state: State, name: str, digest: str) -> bool:
 
 
 def is_rebuilt_since(state: State, digest: str, older_digest: str) -> bool:
-    """Return True if some workload got an image by or after a rebuild that another one predates."""
+    """Return True if the image `digest` records a rebuild that is later than `older_digest`."""
     older = state.images.get(older_digest)
     older_ms = _find_build_ms(older) if older else 0
     image = state.images.get(digest)
@@ -100,7 +100,7 @@ def find_cache_cutoff_ms(state: State, spec: Workload, source: str) -> int:
 
 
 def _find_rebuild_ms(state: State, name: str) -> int:
-    """Return the time of the rebuild that holds for a workload, or 0."""
+    """Return the time of a workload's last rebuild that was not rolled back, or 0."""
     digest = workload_image_and_digest(state, name)[1]
     if not digest:  # a revert may bring a removed workload back
         rebuilt = (image for image in state.images.values() if image.rebuilds)
@@ -134,7 +134,7 @@ def _find_rebuild_start_ms(image: PushedImage) -> int:
 
 
 def _find_build_ms(image: PushedImage) -> int:
-    """Return when an image was built. Repeating it from the cache does not make it any newer."""
+    """Return when an image was built. Building it again from the cache does not count."""
     first_ms = min([image.at_ms, *(build.at_ms for build in _list_builds(image))])
     return max([first_ms, *(item.at_ms for item in image.rebuilds)])
 

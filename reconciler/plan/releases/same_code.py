@@ -83,10 +83,10 @@ def classify_manual_difference(state: State, name: str) -> ManualDifference:
 def as_before_rebuild(
     state: State, name: str, version: WorkloadVersion, failed: WorkloadVersion, deploy: Deploy
 ) -> WorkloadVersion:
-    """Return `version` with the digest that `deploy` failed with, if it only rebuilds that image.
+    """Return `version` with the digest of `failed`, if it is only a rebuild of that failed image.
 
-    If the same files and settings run, or have run since, only the image was at fault. Its rebuild
-    is then a new version.
+    If the same files and settings run now, or have run since `deploy` failed, only the image was at
+    fault. The rebuild then counts as a new version, and is returned unchanged.
     """
     if not is_rebuilt_since(state, version.digest, failed.digest):
         return version
@@ -136,7 +136,7 @@ def describe_unpatched(state: State, name: str) -> str:
 
 
 def describe_rebuild(state: State, source: str, *, discards_hotfixes: bool) -> Iterator[str]:
-    """Yield the workloads that a source's `--no-cache` leaves out, and the stages that follow."""
+    """Yield notes on the workloads that `--no-cache` skips, and on the later stages."""
     if not discards_hotfixes:
         yield from _describe_unpatched_workloads(state, source)
     for stage in list_later_stages(state, source):

@@ -21,8 +21,8 @@ def list_deploy_warnings(
 ) -> list[str]:
     """Return the warnings of a source's current deploys, or of the last deploy of `commit`.
 
-    Rescues, `forward_auth` and production's hosts change without a deploy of the source, so their
-    recorded warnings give way to the current ones.
+    Rescues, `forward_auth` and production's hosts can change without a deploy of the source, so the
+    recorded warnings about them are replaced by current warnings.
     """
     warnings: list[str] = []
     prefixes: tuple[str, ...] = ()

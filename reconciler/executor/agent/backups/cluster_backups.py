@@ -295,7 +295,7 @@ def select_cluster_backup(
 def _exclude_unknown_writers(snapshots: Sequence[ResticSnapshot]) -> list[ResticSnapshot]:
     """Return the backups that have a writer tag. If the newest has none, return only that one.
 
-    Otherwise a cluster that moved, and then went back to an older version, would look like two.
+    Otherwise a cluster that changed its address and was then downgraded would look like two.
     """
     if not writers.has_writer_tag(snapshots[-1]):
         return [snapshots[-1]]

@@ -1,6 +1,6 @@
-"""Decide which snapshots a volume's backup deletes. Pure.
+"""Decide which old snapshots are deleted after a volume's backup. Pure.
 
-`history` is the result of `exclude_snapshots_of_disk_copies`, with the new backup.
+`history` is the result of `exclude_snapshots_of_disk_copies`, plus the new backup.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ def find_own_surplus(request: VolumeBackupRequest, history: Sequence[ResticSnaps
 def find_outdated_inheritance(
     request: VolumeBackupRequest, history: Sequence[ResticSnapshot], now_ms: int
 ) -> list[ResticSnapshot]:
-    """Return the snapshots of previous lineages and writers that expire, unless another cluster
-    still needs them.
+    """Return the expired snapshots of previous lineages and writers. The caller must check that no
+    other cluster still needs them.
     """
     unpinned = [item for item in history if not item.id.startswith(request.pinned)]
     outdated = lineage.find_abandoned_snapshots(unpinned, request.lines, now_ms)
@@ -39,7 +39,7 @@ def find_outdated_inheritance(
 
 def _find_surplus(request: VolumeBackupRequest, snapshots: Sequence[ResticSnapshot]) -> set[str]:
     if request.has_default_retention:
-        # The others may be from a `backup` block that is gone, so their retention is unknown.
+        # An untagged snapshot may be from a removed `backup` block, whose retention is unknown.
         snapshots = [item for item in snapshots if lineage.DEFAULT_RETENTION_TAG in item.tags]
     return lineage.find_expired_snapshots(
         snapshots,

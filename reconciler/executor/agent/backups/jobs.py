@@ -389,7 +389,7 @@ class BackupJobRunner:
         """Return the snapshots without those of clusters that run on a copied disk."""
         writer = frozenset(request.writer)
         cluster_backups: list[restic.ResticSnapshot] = []
-        # Only its cluster backups show whether another cluster has moved, or was copied.
+        # Only the cluster backups show whether another cluster changed its address or was copied.
         if request.cluster and any(
             backup_lineage.get_snapshot_owner(item) != request.owner
             and not writers.get_writer(item) <= writer

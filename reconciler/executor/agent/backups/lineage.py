@@ -58,8 +58,8 @@ def exclude_snapshots_of_disk_copies(
 ) -> list[ResticSnapshot]:
     """Return the snapshots from which `writer` of cluster `owner` chooses a backup by default.
 
-    A restored cluster starts with the writer of its cluster backup. That predecessor may have
-    changed its address after the backup, so its successor counts too.
+    A restored cluster starts with the writer of its cluster backup. The original cluster may have
+    changed its address after that backup, so its later writer counts too.
     """
     selected: set[ResticSnapshot] = set()
     for cluster in set(map(get_snapshot_owner, snapshots)):
@@ -80,7 +80,7 @@ def build_volume_backup_records(
     lineage: str,
     sizes: Mapping[str, int] | None = None,
 ) -> tuple[BackupSnapshot, ...]:
-    """Return the records of all backups, and mark those outside `lineage` or `history`."""
+    """Return the records of all backups, and flag any backup outside `lineage` or `history`."""
     ids = {item.short_id for item in history}
     return tuple(
         record if record.id in ids else replace(record, is_other_lineage=True)
@@ -173,7 +173,7 @@ def exclude_snapshots_of_running_writers(
 ) -> list[ResticSnapshot]:
     """Return the snapshots that no other writer of cluster `owner` may still need.
 
-    An original needs the backups of its previous writers too, since it may have moved as well.
+    If a rival writer still runs, all inherited snapshots are kept: it may have inherited them too.
     """
     last_ms = writers.find_last_backup_times(
         backup for backup in cluster_backups if get_snapshot_lineage(backup) == owner

@@ -1,9 +1,9 @@
 """Tell apart the clusters that were started from copies of one disk. Pure.
 
-They have the same id and the same lineages. A *writer* is therefore identified by the address
-changes that it has made without a leader, so it includes those of each previous writer. A node
-cannot know whether its previous writer still runs; only that writer's later backups show it.
-Snapshots are passed oldest first.
+Such clusters have the same id and backup lineages. Each is therefore identified as a *writer*: the
+set of address changes that it has made without a leader. Each change makes a new writer, a superset
+of the previous writer. Only later backups show whether the previous writer still runs. Snapshots
+are passed oldest first.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ def writer_tag(writer: Iterable[str]) -> str:
 
 
 def has_writer_tag(snapshot: ResticSnapshot) -> bool:
-    """Return False for a snapshot of a version before 0.19.0, which any writer may have run."""
+    """Return False for a snapshot from before mill 0.19.0, whose writer is unknown."""
     return any(tag.startswith(WRITER_TAG_PREFIX) for tag in snapshot.tags)
 
 
@@ -48,7 +48,7 @@ def format_writer_name(cluster: str, writer: Writer) -> str:
 
 
 def find_last_backup_times(snapshots: Iterable[ResticSnapshot]) -> dict[Writer, int]:
-    """Map each writer of one cluster's snapshots to the time of its newest."""
+    """Map each writer of one cluster's snapshots to the time of its newest snapshot."""
     by_time = sorted(snapshots, key=lambda snapshot: snapshot.time)
     return {get_writer(snapshot): snapshot.started_at_ms for snapshot in by_time}
 
@@ -69,7 +69,7 @@ def follow_writer(writer: Writer, last_ms: Mapping[Writer, int]) -> Writer:
 
 
 def list_current_writers(last_ms: Mapping[Writer, int]) -> list[Writer]:
-    """Return the writers that have no successor, and that no previous writer has outlived."""
+    """Return the writers without a successor, except those whose predecessor has a newer backup."""
     latest = [writer for writer in last_ms if follow_writer(writer, last_ms) == writer]
     return [
         writer
@@ -83,7 +83,7 @@ def select_writer_history(
 ) -> list[ResticSnapshot]:
     """Return the snapshots of one cluster that `writer` has made or inherited.
 
-    In each lineage, it inherits those of a previous writer until a later writer's first backup.
+    In each lineage, it inherits a previous writer's snapshots up to the next writer's first backup.
     """
     latest_writers: dict[str, Writer] = {}
     history = []

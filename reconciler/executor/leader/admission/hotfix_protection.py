@@ -127,7 +127,7 @@ def _list_diffs_of_hotfixes(
         for name, diff in diffs.items()
         if not diff.diverged and not _is_discarded(request, name)
         if (hotfix := find_running_hotfix(planned.state, name)) and hotfix.record
-        # A rebuild takes nothing from a hotfix that was only an earlier rebuild.
+        # If the hotfix was only a rebuild of the committed files, another rebuild loses nothing.
         if not (
             request.origin.no_cache
             and diff.spec

@@ -35,7 +35,7 @@ class PromotedImages(NamedTuple):
     problem: str = ""
 
     def list_warnings(self, overridden: Collection[str], reverted: Mapping[str, str]) -> list[str]:
-        """Return the warnings, given the manual changes that stay, and the reverts' digests."""
+        """Return the warnings. `overridden` and `reverted` are those of `KeptChanges`."""
         reasons = {name: text for name, text in self.reasons.items() if name not in overridden}
         for name, digest in reverted.items():
             if self.digests.get(name, digest) != digest:

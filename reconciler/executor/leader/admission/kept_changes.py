@@ -1,4 +1,4 @@
-"""Decide by files and settings which of a user's changes a commit leaves in place.
+"""Decide which rollbacks and hotfixes a commit leaves in place, by comparing files and settings.
 
 This precedes the choice of images, because a rebuild changes every digest.
 """
@@ -103,7 +103,7 @@ async def _is_unchanged(
     build = committed.spec.build if committed.spec else None
     if not (committed.digest and build and spec.build and has_settings_of(spec, committed.spec)):
         return False
-    # The live commit has left the change in place once, which needs no record of the build.
+    # The live commit has already kept this manual change, so no build record is needed.
     if is_live_commit and hash_build_settings(build) == hash_build_settings(spec.build):
         return True
     return await comparer.has_files_of(spec, committed)

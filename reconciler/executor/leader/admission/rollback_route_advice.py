@@ -15,7 +15,7 @@ from reconciler.plan.releases.rollback_targets import find_previous_revision
 def advise_on_kept_routes(
     state: State, targets: Mapping[str, Revision], *, hold: bool
 ) -> Iterator[str]:
-    """Yield a warning for each service whose rollback to its target has one of these effects."""
+    """Yield a warning for each service whose rollback changes no container, or removes a host."""
     specs = map(state.spec_of_revision, targets.values())
     remaining_hosts = {route.host for spec in specs for route in spec.routes}
     for name, target in targets.items():
@@ -32,7 +32,7 @@ def advise_on_kept_routes(
         command = f"mill rollback {name} --keep-routes"
         later_command = command
         if not keeps_containers:
-            # This rollback's own revision has the target's containers, and may displace the target.
+            # The target may be pruned, so name this rollback's revision, which has its containers.
             later_command += f" --to {state.services[name].last_revision + 1}"
             if target != default:
                 command += f" --to {target.number}"

@@ -238,7 +238,7 @@ def _find_rollback_problem(
     spec = change.spec
     assert spec is not None
 
-    # Kept routes were live already, so only the rest must come from a good release.
+    # The kept routes were already live, so only the other settings must come from a good release.
     has_kept_routes = keeps_routes or any(
         state.spec_of_revision(revision).routes == spec.routes
         for revision in list_good_revisions(state, service)

@@ -171,8 +171,8 @@ def _list_own_versions(
 ) -> list[WorkloadVersion]:
     """Return a workload's running version and, after a manual change, its last committed one.
 
-    A commit prefers the latter: with that image, it leaves the rollback or the hotfix in place. A
-    commit that ends a rollback would deploy that image, so it does not prefer an undone rebuild.
+    A commit prefers the committed version, whose image leaves the rollback or hotfix in place. But
+    a commit that ends a rollback deploys that image, so it must not prefer a rolled-back rebuild.
     """
     running = find_running_version(state, spec.name)
     committed = find_overridden_version(state, spec.name)

@@ -66,8 +66,8 @@ POLL_INTERVAL_S = 10.0
 MAX_CONCURRENT_ORDERS = 4
 """Orders run concurrently, so that one slow order does not delay all other hosts."""
 MAX_CONCURRENT_DNS_CHECKS = 64
-"""Applies separately to hosts with and without an error, so that hosts whose name servers stay
-silent delay no other host.
+"""Hosts with and without an error each have this limit, so that unresponsive name servers delay no
+other host.
 """
 EDGE_CONFIRM_TIMEOUT_S = 30.0
 """How long to wait for all edges to serve a challenge token before requesting validation anyway."""
@@ -134,7 +134,7 @@ class CertificateRenewalLoop(msgspec.Struct):
                     account = state.acme
                     self._checked_hosts.clear()
                     for task in (*self._order_tasks.values(), *self._dns_tasks.values()):
-                        task.cancel()  # it uses the previous account or addresses
+                        task.cancel()  # the task uses the previous account or addresses
                 if _may_contact_server(state) and now_ms is not None:
                     self._start_due_tasks(group, state, now_ms)
                 await self._wait_for_change(state)

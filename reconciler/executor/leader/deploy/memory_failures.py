@@ -21,7 +21,7 @@ from reconciler.plan.releases.migrations import describe_killed_version
 def add_advice_on_full_node(
     state: State, agents: AgentPool, deploy: Deploy, failure: DeployFailure
 ) -> DeployFailure:
-    """Return the failure with a way to release, if old containers held the missing memory."""
+    """Add advice to use `recreate` if the node ran out of memory while old containers ran."""
     alloc = state.allocations.get(failure.alloc)
     report = _find_report(agents, alloc) if alloc else None
     if alloc is None or report is None or not report.was_node_full:

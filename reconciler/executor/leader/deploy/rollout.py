@@ -802,12 +802,12 @@ class ServiceRollout(msgspec.Struct, frozen=True):
         return True
 
     async def vacate_next_slot(self, slots: Collection[int]) -> int:
-        """Stop the old replica in one of `slots`, once it can be spared, and return its slot."""
+        """Stop the old replica in one of `slots` as soon as that is safe, and return its slot."""
         service = self.change.service
         while True:
             state = self.ctx.ledger.state
             next_report = self.ctx.agents.event_for_next_report
-            # The slots of a previous leader come first, in its order.
+            # First take the slots that a previous leader has vacated, in the same order.
             vacated = self.ctx.current_deploy_record.vacated
             slot = next((n for name, n in vacated if name == service and n in slots), None)
             if slot is None and is_recorded_health_confirmed(state, self.ctx.agents, service):
@@ -878,7 +878,7 @@ async def roll_out_rolling(rollout: ServiceRollout) -> None:
 
 
 async def roll_out_stopping_first(rollout: ServiceRollout) -> None:
-    """Stop and replace one replica at a time. `leftover_replicas.py` undoes that likewise."""
+    """Stop and replace one replica at a time. See `leftover_replicas.py` for the rollback."""
     replaced: set[int] = set()
     while remaining := set(rollout.slots) - replaced:
         # A slot that a previous leader has vacated is filled at once.

@@ -474,7 +474,7 @@ class AllocHealingController(msgspec.Struct):
             self._worklist.services.discard(name)
         if not vacant or is_image_awaiting_restore(state, revision.digest):
             return True
-        # Free capacity goes to the slots in which nothing serves.
+        # Give free capacity first to the slots in which no replica serves.
         covered = {alloc.slot for alloc in list_leftover_replicas(state, name)}
         for slot, allowed in sorted(vacant, key=lambda vacancy: vacancy[0] in covered):
             if (
@@ -544,8 +544,8 @@ class AllocHealingController(msgspec.Struct):
                     "ended",
                 )
                 if agent is not None and is_leftover(self.ledger.state, alloc):
-                    # If a reboot has removed it, its record holds the old version's only room. If
-                    # it is busy, it carries the load of a replica that mill has stopped.
+                    # Stop a leftover that a reboot has removed, to free its reservation. Keep a
+                    # busy leftover, which carries the load of a replica that mill has stopped.
                     is_unhealthy = report is None or (is_unhealthy and not report.is_busy)
                 if is_uncommitted_alloc_needed_for_traffic(
                     self.ledger.state, alloc, is_unhealthy=is_unhealthy

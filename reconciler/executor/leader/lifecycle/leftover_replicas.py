@@ -1,6 +1,6 @@
 """Undo an update with `max_unavailable`: stop one new replica, so that healing starts an old one.
 
-Each step follows from the state and the agents' reports, so a new leader continues.
+Each step depends only on the state and the agents' reports, so a new leader can continue.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from reconciler.plan.stop_first import list_leftover_replicas, select_leftover_t
 def is_recorded_health_confirmed(state: State, agents: AgentPool, service: str) -> bool:
     """Return True if the nodes confirm the health of each replica that is recorded as healthy.
 
-    The record outlasts a crash by a moment, and a lost node by many seconds.
+    The recorded health lags a crash by a moment, and the loss of a node by many seconds.
     """
     for alloc in state.active_allocs_of_service(service):
         if is_serving(alloc) and not alloc.is_busy:
@@ -33,7 +33,7 @@ def is_recorded_health_confirmed(state: State, agents: AgentPool, service: str) 
 
 
 def find_leftover_in_the_way(state: State, agents: AgentPool, service: str) -> Allocation | None:
-    """Return the leftover to stop for a missing replica of the live version that has no room."""
+    """Return a failed deploy's replica whose capacity a missing live replica needs, or None."""
     deploy = state.running_deploy_for_workload(service)
     if deploy is not None and deploy.outcome == "running" and not deploy.committed:
         return None  # that deploy replaces the leftovers itself

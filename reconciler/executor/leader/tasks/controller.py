@@ -543,7 +543,7 @@ class TaskScheduleController(msgspec.Struct):
     ) -> None:
         """Record the due times before `newest` as missed, once the oldest has waited too long.
 
-        The newest time of a frequent task is never older than `start_within`. It stays due.
+        `newest` stays due. For a frequent task it never gets older than `start_within`.
         """
         oldest = next_due_time_ms(spec.schedule, spec.timezone, task.last_due_ms)
         if now_ms - oldest > spec.start_within_ms:

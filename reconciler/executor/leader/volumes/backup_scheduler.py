@@ -189,7 +189,7 @@ class BackupLoop(msgspec.Struct):
     # -- rivals ------------------------------------------------------------------------------------
 
     async def _record_address_changes(self) -> None:
-        """Become a new writer before any job runs, which would prune the original's backups."""
+        """Record this node's address changes before a job can prune the original's backups."""
         state = self.ledger.state
         is_recorded = set(self.address_changes) <= set(state.backup_writer)
         if not is_recorded and state.all_nodes_support_format(STORE_HISTORY_FORMAT):

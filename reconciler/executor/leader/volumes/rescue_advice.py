@@ -88,7 +88,7 @@ def list_status_warnings(state: State, agents: AgentPool, source: str = "") -> I
 
 
 async def warn_deploy_of_rescues(ledger: Ledger, agents: AgentPool, removed: AllocOrRun) -> None:
-    """Warn a service's deploy, once, of each directory that a removed container wrote."""
+    """Add a deploy warning, once, for each directory that a removed container wrote to."""
     state = ledger.state
     agent = agents.get(removed.node)
     rescues = (
@@ -106,7 +106,7 @@ async def warn_deploy_of_rescues(ledger: Ledger, agents: AgentPool, removed: All
 
 
 def _find_replacing_deploy(state: State, removed: AllocOrRun) -> Deploy | None:
-    """Return the deploy that has replaced a container. A standby stops after that has ended."""
+    """Return the deploy that replaced a container. For a standby, that deploy has ended."""
     if running := state.running_deploy_for_workload(removed.service):
         return running
     live = state.live_revision(removed.service)
@@ -116,7 +116,7 @@ def _find_replacing_deploy(state: State, removed: AllocOrRun) -> Deploy | None:
 
 
 def format_warning_prefix(service: str) -> str:
-    """Return the words with which each warning about a service's rescues begins."""
+    """Return the prefix by which the warnings about a service's rescues are recognized."""
     return f"{service}: a removed container wrote"
 
 
@@ -185,8 +185,8 @@ def _iter_warning_sentences(
 def _iter_choices(
     group: Sequence[Rescue], spec: ServiceSpec | None, volume: str, with_orphans: Collection[str]
 ) -> Iterator[str]:
-    """Offer `disposable_paths` and a volume. A volume costs deploys without downtime, so it comes
-    first only for a database.
+    """Yield the advice to use `disposable_paths` or a volume. With a volume, deploys cause
+    downtime, so it is offered first only for a database.
     """
     rescue = group[0]
     # A service's name would select the data of its image's `VOLUME`.

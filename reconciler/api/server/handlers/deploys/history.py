@@ -107,7 +107,7 @@ async def show_commit_progress(
     commit = None
     if result == "pending" and live and not live.startswith(call.commit):
         commit = await ctx.server_dependencies.sources.find_ancestor(source.name, call.commit, live)
-        if commit == "":  # no rollback precedes it, so a waiting client causes no further fetch
+        if commit == "":  # not deployed yet: skip the rollbacks, whose lookup would fetch again
             return response
     if kept := await _list_earlier_rollbacks(ctx, source, call.commit, live):
         response = replace(response, kept_rollbacks=kept)

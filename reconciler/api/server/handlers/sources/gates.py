@@ -160,8 +160,8 @@ async def approve_commit(ctx: RequestContext, call: calls.ApproveCommit) -> GitS
 
 
 def _find_newer_commit_to_approve(ctx: RequestContext, source: Source) -> str:
-    """Return the newest commit after a source's next one, or "". Prefer one that has passed the
-    earlier stage, because its approval takes effect at once.
+    """Return the newest commit after the source's next commit, or "". Prefer a commit that has
+    passed the earlier stage, because its approval takes effect at once.
     """
     state = ctx.local_cluster_state
     tested = list_tested_commits(state, source, ctx.server_dependencies.clock.wall_ms())
