@@ -17,6 +17,7 @@ from reconciler.git.forges.check_matching import (
     UnlistedJobs,
     decide_workflow_outcomes,
 )
+from reconciler.git.forges.forge_checks import CheckResults, WorkflowResult
 from reconciler.git.forges.workflow_files import may_have_workflow
 from reconciler.git.sources.release_gate_decisions import MAX_EARLIER_COMMITS
 from tests.git.git_fixtures import GitServer, GitWorkTree, git
@@ -201,3 +202,19 @@ def test_unlisted_job_counts_only_if_it_may_be_required(name, changes, is_pendin
 def test_workflow_is_gone_only_if_its_file_is(forge_kind, workflow, expected):
     paths = (".github/workflows/web.yml", ".github/workflows/old/api.yaml")
     assert may_have_workflow(paths, forge_kind, workflow) == expected
+
+
+@pytest.mark.parametrize(
+    ("own", "earlier", "expected"),
+    [
+        ("passed", (), True),
+        ("failed", (), False),
+        ("pending", (), False),
+        ("passed", ("failed",), False),
+        ("passed", ("pending",), False),
+    ],
+)
+def test_commit_passes_only_if_earlier_workflows_have_too(own, earlier, expected):
+    unpassed = tuple(WorkflowResult("api.yml", "a" * 40, outcome) for outcome in earlier)
+    results = CheckResults({"lint": "passed", "test": own}, unpassed=unpassed)
+    assert results.have_passed is expected

@@ -5,6 +5,7 @@ from __future__ import annotations
 from datetime import UTC, datetime
 
 import pytest
+from msgspec.structs import replace
 
 from reconciler.errors import Conflict
 from reconciler.executor.agent.backups import expiry, lineage, writers
@@ -88,6 +89,28 @@ def make_request(writer: str, **fields: object) -> VolumeBackupRequest:
 )
 def test_keep_counts_only_the_writers_own_backups(writer: str, history: str, deleted: set) -> None:
     assert expiry.find_own_surplus(make_request(writer), parse(history)) == deleted
+
+
+@pytest.mark.parametrize(
+    ("has_block", "made_without_block", "deleted"),
+    [
+        (True, "a3", {"a1", "a2"}),
+        (False, "a3", set()),
+        (False, "a2 a3", {"a2"}),
+        (False, "a1 a2 a3", {"a1", "a2"}),
+    ],
+)
+def test_default_retention_prunes_only_backups_made_without_a_block(
+    has_block: bool, made_without_block: str, deleted: set
+) -> None:
+    history = [
+        replace(item, tags=(*item.tags, lineage.DEFAULT_RETENTION_TAG))
+        if item.id in made_without_block
+        else item
+        for item in parse("a1 a2 a3")
+    ]
+    request = make_request("a", has_default_retention=not has_block)
+    assert expiry.find_own_surplus(request, history) == deleted
 
 
 @pytest.mark.parametrize(
