@@ -11,6 +11,7 @@ from reconciler.executor.leader.control_loops import trim_history_command
 from reconciler.executor.storage.image_pruning import remove_expired_images
 from reconciler.fsm.commands import ApproveCommit
 from reconciler.fsm.images import PRUNE_RETENTION
+from reconciler.git.reader.repository_poller import MAX_LISTED_COMMITS
 from tests.releases import gated_world
 from tests.releases.cluster import running_cluster
 from tests.releases.forge import Files
@@ -161,6 +162,39 @@ def test_revert_at_a_forge_stops_an_approved_commit_until_it_is_approved_again(
     assert f"reverted by {revert}" in stack.user.read(f"mill git approve prod --commit {bug}")
     stack.settle()
     assert stack.is_serving("web", "bug")
+
+
+@pytest.mark.parametrize("pause", [CLOSE_WINDOW.replace("prod", "staging"), ""])
+def test_revert_at_a_gate_of_staging_or_deep_in_the_history_stops_an_approved_commit(
+    stack: Stack, pause: str
+) -> None:
+    stack.user.read(CLOSE_WINDOW)
+    bug = stage(stack, "bug", "blog")
+    stack.user.read(f"mill git approve prod --commit {bug}")
+    if pause:
+        stack.user.read(pause)
+    stack.git("revert", "--no-edit", "HEAD")
+    for number in range(0 if pause else MAX_LISTED_COMMITS):
+        stack.git("commit", "--allow-empty", "--quiet", "--message", f"note {number}")
+    stage(stack, "docs")
+    stack.user.read("mill git gate prod --no-window")
+    stack.settle()
+    assert not stack.is_serving("blog", "bug")
+    stack.user.read(f"mill git approve prod --commit {bug}")
+    stack.settle()
+    assert stack.is_serving("blog", "bug")
+
+
+def test_ordinary_commit_at_the_gate_of_staging_leaves_an_approved_commit_next(
+    stack: Stack,
+) -> None:
+    stack.user.read(CLOSE_WINDOW)
+    stack.user.read(f"mill git approve prod --commit {stage(stack, 'feature', 'blog')}")
+    stack.user.read(CLOSE_WINDOW.replace("prod", "staging"))
+    stage(stack, "docs")
+    stack.user.read("mill git gate prod --no-window")
+    stack.settle()
+    assert stack.is_serving("blog", "feature")
 
 
 def test_second_approval_names_later_commits_and_the_command_for_the_newest(stack: Stack) -> None:

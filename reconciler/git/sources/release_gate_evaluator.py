@@ -52,6 +52,7 @@ from reconciler.git.sources.source_repositories import (
 from reconciler.git.sources.workflow_history import WorkflowHistory
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.releases.next_commit import find_pending_resume, list_next_commits
+from reconciler.plan.releases.next_step import find_branch_head
 from reconciler.plan.releases.obstacle_effects import format_error_with_hint
 from reconciler.plan.releases.promotion import find_promotable_commits
 from reconciler.plan.releases.tested_commits import (
@@ -183,19 +184,23 @@ class ReleaseGateEvaluator:
     async def _withhold_if_reverted(
         self, source: Source, approval: CommitApproval, head: str
     ) -> CommitPromotionCandidate | RepositoryUnreachable | None:
-        """Select no commit if a revert has reached the stage since an approval, even if that revert
-        has yet to pass there.
+        """Select no commit if the stage's branch has had a revert since an approval, even if the
+        stage has not deployed that revert yet.
         """
         assert source.gates is not None
         state = self._ledger.state
         staged = find_newest_staged_commit(state, source.gates.after)
-        if not staged or approval.commit in (head, staged):
+        if not staged or approval.commit == head:
             return None
         seen = find_newest_commit_at_approval(state, source.gates.after, approval)
         has_revert = await self._has_revert(source, seen, staged)
+        stage_head = find_branch_head(state.sources[source.gates.after])
+        if has_revert is False and approval.stage_head and stage_head not in ("", staged):
+            has_revert = await self._has_revert(source, approval.stage_head, stage_head)
         if isinstance(has_revert, RepositoryUnreachable):
             return has_revert
-        obstacle = f"a revert follows the approved commit {approval.commit[:SHORT_COMMIT_CHARS]}"
+        short = approval.commit[:SHORT_COMMIT_CHARS]
+        obstacle = f"a later commit may revert the approved commit {short}"
         return CommitPromotionCandidate(head, obstacle=obstacle) if has_revert else None
 
     async def select_tested_commit(self, source: Source, commit: str, head: str) -> PollResult:
@@ -236,18 +241,20 @@ class ReleaseGateEvaluator:
     async def _has_revert(
         self, source: Source, since: str, commit: str
     ) -> bool | RepositoryUnreachable:
-        """Return whether a revert or a force push lies between two commits."""
+        """Return whether a revert or a force push lies between two commits, or may lie in a part
+        of their history that is too long to list.
+        """
         history = await self._read_log(source, since, commit)
         if isinstance(history, RepositoryUnreachable):
             return history
-        return history.is_diverged or any(summary.is_revert for summary in history.summaries)
+        return not history.is_complete or any(summary.is_revert for summary in history.summaries)
 
     async def _read_log(
         self, source: Source, since: str, commit: str
     ) -> CommitHistory | RepositoryUnreachable:
         list_commits = self._readers.list_commits if self._readers else None
         if list_commits is None or since == commit:
-            return CommitHistory(())
+            return CommitHistory((), is_complete=True)
         if (since, commit) not in self._logs:
             location, credentials = self._locate(source)
             history = await list_commits(location, source.branch, since, commit, credentials)
