@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
-import os
 import sys
 from collections.abc import AsyncIterator
 from functools import cache
@@ -90,7 +89,7 @@ async def spawn_companion_process(
         "reconciler.companion",
         directory.module,
         *([label] if label else []),
-        env={**build_companion_environment(), VERSION: companion_process_code_digest()},
+        env={**reconciler.build_python_environment(), VERSION: companion_process_code_digest()},
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,
@@ -103,12 +102,6 @@ async def spawn_companion_process(
         yield companion
     finally:
         await companion.close()
-
-
-def build_companion_environment() -> dict[str, str]:
-    """Return the environment in which a child process imports this copy of mill."""
-    path = os.pathsep.join(filter(None, (str(_PACKAGE_DIR.parent), os.environ.get("PYTHONPATH"))))
-    return {**os.environ, "PYTHONPATH": path}
 
 
 async def is_companion_process_outdated(directory: CompanionProcessDirectory) -> bool:

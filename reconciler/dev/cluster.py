@@ -24,7 +24,7 @@ from pathlib import Path
 
 import msgspec
 
-from reconciler import IMPORT_ROOT
+from reconciler import build_python_environment
 from reconciler.api.client import Client
 from reconciler.errors import Conflict, MillError, NotFound, Unavailable
 from reconciler.executor.agent.container_runtime import remove_runtime_dirs
@@ -309,7 +309,6 @@ class DevCluster(msgspec.Struct):
 
     async def _spawn_node(self, name: str) -> None:
         node_dir = self.data_dir / name
-        path = os.pathsep.join(filter(None, (IMPORT_ROOT, os.environ.get("PYTHONPATH"))))
         log = node_dir / "node.log"
         # opening a local file does not block
         with open(log, "ab", opener=owner_only_file_opener) as output:  # noqa: ASYNC230
@@ -323,7 +322,7 @@ class DevCluster(msgspec.Struct):
                 stdout=output,
                 stderr=output,
                 start_new_session=True,
-                env={**os.environ, "PYTHONPATH": path, "GRPC_ENABLE_FORK_SUPPORT": "0"},
+                env={**build_python_environment(), "GRPC_ENABLE_FORK_SUPPORT": "0"},
             )
         self._children[name] = child
         self._expected_running.add(name)

@@ -28,7 +28,7 @@ from tests.images.build import push_image, shell_image
 
 __all__ = ["registry"]
 
-MILL_COMMAND = (sys.executable, "-m", "reconciler.cli.main")
+MILL_COMMAND = (sys.executable, "-P", "-m", "reconciler.cli.main")
 START_TIMEOUT_S = 90.0
 SERVICE_TEMPLATE = """service "{name}" {{
   image  = "{registry}/web:{tag}"
@@ -132,6 +132,8 @@ async def test_single_node_dev_cluster_serves_deploys_and_leaves_nothing_behind(
     short_path_mill: CliRunner, registry: str
 ) -> None:
     offline = short_path_mill
+    for module in ("dns", "queue"):  # a user's project may have files named like mill's libraries
+        (offline.work_dir / f"{module}.py").write_text("raise SystemExit('imported by mill')\n")
     if shutil.which("git") is None:
         pytest.skip("needs git")
     repo, base = offline.work_dir / "repo", free_base_port()

@@ -20,7 +20,7 @@ from pathlib import Path
 
 import structlog
 
-from reconciler.companion.process_launcher import build_companion_environment
+from reconciler import build_python_environment
 from reconciler.errors import MillError
 from reconciler.executor.builds.network_error_hints import ISOLATION_HINT, diagnose_machine_network
 from reconciler.executor.containerd.apparmor import HOST_APPARMOR
@@ -784,7 +784,7 @@ async def _start_name_server(path: Path) -> asyncio.subprocess.Process:
         return await start_disposable_process(
             *("setpriv", "--pdeathsig=KILL", sys.executable, "-m", "reconciler.companion"),
             *("reconciler.edge.dns.build_resolver", *map(str, fds)),
-            env=build_companion_environment(),
+            env=build_python_environment(),
             pass_fds=fds,
             stdin=asyncio.subprocess.DEVNULL,
             stdout=asyncio.subprocess.DEVNULL,

@@ -23,7 +23,7 @@ from typing import BinaryIO, TypeVar
 
 import msgspec
 
-from reconciler import IMPORT_ROOT
+from reconciler import build_python_environment
 from reconciler.errors import Unavailable
 from reconciler.language.read import ManifestReadResult, read_manifest, warm_parser_cache
 from reconciler.language.source_text_and_errors import (
@@ -417,7 +417,6 @@ class ParserProcess:
 
     async def _start_child(self) -> Process:
         await self.stop()
-        path = os.pathsep.join(filter(None, [IMPORT_ROOT, os.environ.get("PYTHONPATH", "")]))
         child = self._child = await start_disposable_process(
             sys.executable,
             "-m",
@@ -425,7 +424,7 @@ class ParserProcess:
             str(self._memory_bytes),
             stdin=PIPE,
             stdout=PIPE,
-            env={**os.environ, "PYTHONPATH": path},
+            env=build_python_environment(),
         )
         try:
             async with asyncio.timeout(START_TIMEOUT_S):
