@@ -66,3 +66,18 @@ def test_warning_needs_a_second_copy_on_a_node_without_room(free_mb, fields, is_
 def test_advised_memory_is_between_the_reservation_and_the_limit(fields, size):
     (warning,) = list_warnings([0], **fields)
     assert f'set memory = "{size}" and strategy = "recreate"' in warning
+
+
+@pytest.mark.parametrize(
+    ("fields", "is_advised"),
+    [
+        ({}, True),
+        ({"replicas": 1}, False),
+        ({"max_unavailable": 1}, True),
+        ({"memory_bytes": 500 * MB}, True),
+        ({"max_unavailable": 1, "memory_bytes": 500 * MB}, False),
+    ],
+)
+def test_max_unavailable_is_not_advised_again_if_it_has_not_helped(fields, is_advised):
+    (warning,) = list_warnings([0], **{"replicas": 2} | fields)
+    assert ("try max_unavailable" in warning) == is_advised

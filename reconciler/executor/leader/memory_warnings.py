@@ -112,6 +112,8 @@ def _advise_on_reservation(spec: ServiceSpec, used_bytes: int, replicas: int) ->
     advice = (
         f'add memory, or set memory = "{size}" and strategy = "recreate", which causes downtime'
     )
-    if replicas > 1:
+    # `max_unavailable` has no effect while the reservations leave room for another replica.
+    has_failed_to_help = spec.max_unavailable and size == format_size(spec.memory_bytes)
+    if replicas > 1 and not has_failed_to_help:
         advice += "; after that deploy, try max_unavailable = 1 instead of the strategy"
     return advice

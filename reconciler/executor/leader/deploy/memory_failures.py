@@ -36,7 +36,10 @@ def add_advice_on_full_node(
     if deploy.origin.kind == "git":
         advice = f'commit strategy = "recreate" in {", ".join(names)}'
         if deploy.origin.source not in state.preview_sources:
-            advice += f", or run this in the directory of the commit's manifests: {command}"
+            advice += (
+                ", or deploy it as a hotfix, which a revert in git does not undo, by running this "
+                f"in the directory of the commit's manifests: {command}"
+            )
     elif deploy.origin.kind == "manual":
         advice = f"run this with the same arguments: {command}"
     else:
