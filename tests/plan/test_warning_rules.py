@@ -73,7 +73,7 @@ def test_rollback_warns_if_it_changes_no_container_or_removes_a_host(
     else:
         effect, advice = expected
         assert warning.startswith(f"this rollback of web {effect};")
-        assert warning.partition("; once it has run")[0].endswith(advice)
+        assert warning.partition("; if the plain rollback")[0].endswith(advice)
 
 
 V1, V2 = map(step, ("v1", "v2"))

@@ -87,7 +87,7 @@ def test_advice_restores_the_routes_that_a_rollback_removed(repo: Monorepo, roll
     for host in "abc":
         repo.edit("shop/web.mill", 'route "shop', f'route "{host}.test" {{ }}\n route "shop')
         repo.commit()
-    advice = repo.run(f"mill {rollback} --yes").partition("once it has run")[2].partition("\n")[0]
+    advice = repo.run(f"mill {rollback} --yes").partition("has already run")[2].partition("\n")[0]
     repo.run(*(f"{command} --yes" for command in re.findall(r"mill [\w -]+", advice)))
     assert "c.test" in repo.run("mill routes")
     assert repo.list_images("web") == good

@@ -240,7 +240,7 @@ async def test_plain_rollback_advises_the_option(site: Site, to: int, effect: st
     await site.release(2)
     assert (
         f"this rollback of web {effect}; to roll back only its containers, run instead: "
-        f"mill rollback web --keep-routes{option}; once it has run, "
+        f"mill rollback web --keep-routes{option}; if the plain rollback has already run, "
     ) in str(await site.roll_back(to))
 
 

@@ -148,7 +148,7 @@ async def test_database_is_not_replaced_while_its_container_is_still_stopping(
 async def test_advice_starts_with_the_volume_inside_the_rescued_directory(tmp_path: Path) -> None:
     async with run_site(tmp_path, "/srv/invoices") as site:
         await site.leave({"srv/invoices/a.pdf": "1", "srv/b.pdf": "2"})
-        first, _, rest = site.warnings.partition(" The rest applies only to files elsewhere")
+        first, _, rest = site.warnings.partition(" The following advice applies only to files")
         assert first.endswith(
             "To bring back the files in /srv/invoices, run `mill volume keep web`."
         )

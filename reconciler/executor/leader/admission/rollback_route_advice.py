@@ -38,9 +38,9 @@ def advise_on_kept_routes(
                 command += f" --to {target.number}"
         option = " --hold" if hold else ""
         advice = (
-            f"to roll back only its containers, run instead: {command}{option}; once it has run, "
-            f"undo it first with: mill rollback {name} --to {live.number}, and then run: "
-            f"{later_command}{option}"
+            f"to roll back only its containers, run instead: {command}{option}; if the plain "
+            "rollback has already run, undo it first with: "
+            f"mill rollback {name} --to {live.number}, and then run: {later_command}{option}"
         )
         if keeps_containers and default is None:
             advice = "no good revision has other containers, which --keep-routes would need"

@@ -198,7 +198,7 @@ def _iter_choices(
         # The record does not say whether these volumes cover all of the files.
         covered = ", ".join(posixpath.join(rescue.path, *target.source) for target in targets)
         yield f"To bring back the files in {covered}, run `{keep}`."
-        yield f"The rest applies only to files elsewhere in {rescue.path}."
+        yield f"The following advice applies only to files elsewhere in {rescue.path}."
     has_database = any(item.has_database for item in group)
     if spec and not has_volume:
         if not has_database:
