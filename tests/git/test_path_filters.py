@@ -20,6 +20,7 @@ from reconciler.git.forges.check_matching import (
 from reconciler.git.forges.forge_checks import CheckResults, WorkflowResult
 from reconciler.git.forges.workflow_files import may_have_workflow
 from reconciler.git.sources.release_gate_decisions import MAX_EARLIER_COMMITS
+from reconciler.git.sources.workflow_history import order_earlier_commits
 from tests.git.git_fixtures import GitServer, GitWorkTree, git
 from tests.git.helpers import set_gates, wait_until_gated
 from tests.git.leader_harness import LeaderHarness
@@ -47,6 +48,19 @@ class Monorepo:
         commit = self.commit(**results)
         git(self.repository.directory, "branch", "-f", "main")
         return commit
+
+    def push_merge(self, first_parent: str, second_parent: str, **results: str) -> str:
+        """Merge and push. `git pull` makes the branch's pushed commits the second parent."""
+        git(self.repository.directory, "reset", "-q", "--hard", first_parent)
+        git(self.repository.directory, "merge", "-q", "--no-ff", "--strategy=ours", second_parent)
+        commit = git(self.repository.directory, "rev-parse", "HEAD")
+        self.report(commit, **results)
+        git(self.repository.directory, "branch", "-f", "main")
+        return commit
+
+    def commit_beside(self, parent: str) -> str:
+        git(self.repository.directory, "reset", "-q", "--hard", parent)
+        return self.repository.commit({"README": parent})
 
     def report(self, commit: str, **results: str) -> None:
         for name, result in results.items():
@@ -117,6 +131,40 @@ async def test_pending_or_unreadable_result_blocks_and_a_later_pass_does_not_cou
     assert shop.leader.app_source.applied == shop.first
     shop.report(slow, api="success")
     await shop.expect_deploys(blocked)
+
+
+@pytest.mark.slow
+@AT_BOTH_FORGES
+async def test_failure_and_its_fix_count_after_git_pull_has_merged_them(shop: Monorepo):
+    bad = shop.push(api="failure")
+    blocked = shop.push_merge(shop.commit_beside(shop.first), bad, web="success")
+    await wait_until_gated(shop.leader, blocked, f"api.yml of the earlier commit {bad[:7]} failed")
+    second_bad = shop.push(api="failure")
+    fix = shop.commit(api="success", web="pending")
+    await shop.expect_deploys(shop.push_merge(shop.commit_beside(second_bad), fix, web="success"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("shop", ["gitea"], indirect=True)
+@pytest.mark.parametrize("lists_runs", [True, False])
+async def test_results_of_a_merged_feature_branch_neither_block_nor_unblock(
+    shop: Monorepo, lists_runs: bool
+):
+    def commit_on_feature_branch(parent: str, result: str) -> str:
+        commit = shop.commit_beside(parent)
+        shop.report(commit, api=result)
+        run = shop.forge.workflow_runs[commit][0]
+        run |= {"head_branch": "feature", "path": "api.yml@refs/heads/feature"}
+        return commit
+
+    shop.forge.read_error_path = "/actions/"
+    shop.forge.read_error = None if lists_runs else (404, {})
+    feature = commit_on_feature_branch(shop.first, "failure")
+    merged = shop.push_merge(shop.first, feature, web="success")
+    await shop.expect_deploys(merged)
+    bad = shop.push(api="failure")
+    blocked = shop.push_merge(bad, commit_on_feature_branch(bad, "success"), web="success")
+    await wait_until_gated(shop.leader, blocked, f"of the earlier commit {bad[:7]} failed")
 
 
 @pytest.mark.slow
@@ -218,3 +266,21 @@ def test_commit_passes_only_if_earlier_workflows_have_too(own, earlier, expected
     unpassed = tuple(WorkflowResult("api.yml", "a" * 40, outcome) for outcome in earlier)
     results = CheckResults({"lint": "passed", "test": own}, unpassed=unpassed)
     assert results.have_passed is expected
+
+
+@pytest.mark.parametrize(
+    ("first_parents", "parents", "expected"),
+    [
+        ("ba", {"c": "b", "b": "a"}, "ba"),
+        ("ba", {}, "ba"),
+        ("a", {"c": "ay", "x": "a", "y": "x"}, "yxa"),  # a wrong clock has listed x before y
+    ],
+)
+def test_commits_precede_their_ancestors(first_parents, parents, expected):
+    assert order_earlier_commits("c", list(first_parents), parents) == tuple(expected)
+
+
+def test_merged_commits_displace_no_first_parent():
+    first_parents = [f"own{number}" for number in range(MAX_EARLIER_COMMITS - 1)]
+    parents = {"c": ["own0", "new"], "new": ["old"], "old": []}
+    assert set(order_earlier_commits("c", first_parents, parents)) == {*first_parents, "new"}

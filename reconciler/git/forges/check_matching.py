@@ -102,6 +102,8 @@ class CheckReport(NamedTuple):
     checks: list[ReportedCheck]
     unlisted: list[UnlistedJobs]
     lists_workflows: bool = False
+    was_pushed_to_ref: bool = False
+    """A listed run shows that the commit was the head of a push to the followed branch or tag."""
 
 
 def parse_outcome(state: str | None) -> CheckOutcome:

@@ -165,7 +165,8 @@ async def read_gitea_checks(
                 for job, outcome in outcomes
                 if (run.file_name, job) not in replaced
             ]
-    return CheckReport(checks, [], lists_workflows=True)
+    was_pushed = any(run.ref == ref.name for run in pushes)
+    return CheckReport(checks, [], lists_workflows=True, was_pushed_to_ref=was_pushed)
 
 
 def _build_job_check(

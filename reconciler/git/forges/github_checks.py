@@ -155,7 +155,8 @@ async def read_github_checks(
         jobs = await api.read_optional_list(f"actions/runs/{run.id}/jobs", _Result, "jobs")
         scopes = (run.file_name, titles.get(run.workflow_id, run.name or ""))
         report.checks.extend(_build_job_check(job, None, scopes, run) for job in jobs or ())
-    return report._replace(lists_workflows=True)
+    was_pushed = any(run.event == "push" and run.head_branch == ref.name for run in runs)
+    return report._replace(lists_workflows=True, was_pushed_to_ref=was_pushed)
 
 
 def _build_job_check(

@@ -101,6 +101,7 @@ def read_commit_log(repository: GitRepository, target: ReadLog) -> CommitHistory
             sanitize_first_line(commit.message.strip()),
             sanitize_first_line(commit.author),
             is_revert=is_revert_message(commit.message.decode(errors="replace")),
+            parents=tuple(parent.decode() for parent in commit.parents),
         )
         for sha, commit in commits
     )

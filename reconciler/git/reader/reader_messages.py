@@ -145,6 +145,7 @@ class CommitSummary(msgspec.Struct, frozen=True):
     subject: str
     author: str
     is_revert: bool = False
+    parents: tuple[str, ...] = ()
 
 
 class CommitHistory(msgspec.Struct, frozen=True, tag="history"):

@@ -127,6 +127,17 @@ class CommitHistoryReader(Protocol):
         """Return up to `limit` commits before `commit` on its branch, newest first."""
         ...
 
+    async def list_commits_between(
+        self,
+        location: GitLocation,
+        branch: str,
+        since: str,
+        commit: str,
+        credentials: GitCredentials | None,
+    ) -> CommitHistory | RepositoryUnreachable:
+        """Describe the commits that `commit` has and `since` lacks, newest first."""
+        ...
+
     async def list_files(
         self,
         location: GitLocation,

@@ -6,8 +6,9 @@ contains the code on which the workflow failed.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from itertools import takewhile
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from graphlib import TopologicalSorter
+from itertools import pairwise, takewhile
 
 from msgspec.structs import replace
 
@@ -22,6 +23,7 @@ from reconciler.git.sources.source_repositories import CommitHistoryReader, Loca
 
 ReadResults = Callable[[str], Awaitable[CheckResults | ChecksUnavailable]]
 Listing = tuple[str, ...] | RepositoryUnreachable
+ParentsByCommit = Mapping[str, Sequence[str]]
 
 
 class WorkflowHistory:
@@ -37,6 +39,7 @@ class WorkflowHistory:
         self._locate = locate
         self._earlier_commits: dict[str, tuple[str, ...]] = {}
         self._workflow_files: dict[str, tuple[str, ...]] = {}
+        self._parents: dict[tuple[str, str], ParentsByCommit] = {}
 
     async def read_results(
         self, source: Source, commit: str, head: str, read: ReadResults
@@ -50,7 +53,10 @@ class WorkflowHistory:
             return results
         if results.report is None or source.applied in ("", commit):
             return results
-        commits = await self._list_undeployed_commits(source, commit, head)
+        first_parents = await self._list_undeployed_commits(source, commit, head)
+        if isinstance(first_parents, RepositoryUnreachable):
+            return ChecksUnavailable(first_parents.reason)
+        commits = await self._add_merged_commits(source, commit, first_parents)
         if isinstance(commits, RepositoryUnreachable):
             return ChecksUnavailable(commits.reason)
         own = _decide_outcomes(results, results)
@@ -60,6 +66,9 @@ class WorkflowHistory:
             earlier = await self._checks.read(source, sha, is_newest=False)
             if isinstance(earlier, ChecksUnavailable):
                 return earlier
+            was_pushed = earlier.report is not None and earlier.report.was_pushed_to_ref
+            if sha not in first_parents and not was_pushed:
+                continue  # its results may be those of a feature branch
             if decided.issuperset(_decide_outcomes(earlier, results)):
                 continue
             earlier = await read(sha)
@@ -76,7 +85,7 @@ class WorkflowHistory:
         return replace(results, unpassed=tuple(remaining))
 
     async def _list_undeployed_commits(self, source: Source, commit: str, head: str) -> Listing:
-        """Return the commits between the running one and `commit`, newest first."""
+        """Return the first parents between the running commit and `commit`, newest first."""
         commits = await self.list_earlier_commits(source, head or commit)
         if isinstance(commits, RepositoryUnreachable):
             return commits
@@ -90,6 +99,26 @@ class WorkflowHistory:
             ancestors = await self.list_earlier_commits(source, source.applied)
             deployed.update(() if isinstance(ancestors, RepositoryUnreachable) else ancestors)
         return tuple(takewhile(lambda sha: sha not in deployed, commits))
+
+    async def _add_merged_commits(
+        self, source: Source, commit: str, first_parents: Sequence[str]
+    ) -> Listing:
+        """Add the undeployed commits that `commit` has through merges.
+
+        After `git pull`, the commits that were pushed to the branch are on the merged side.
+        """
+        key = source.applied, commit
+        if key not in self._parents:
+            location, credentials = self._locate(source)
+            log = await self._reader.list_commits_between(
+                location, source.branch, source.applied, commit, credentials
+            )
+            if isinstance(log, RepositoryUnreachable):
+                return log
+            if len(self._parents) > MAX_EARLIER_COMMITS:
+                del self._parents[next(iter(self._parents))]
+            self._parents[key] = {item.sha: item.parents for item in log.summaries}
+        return order_earlier_commits(commit, first_parents, self._parents[key])
 
     async def list_earlier_commits(self, source: Source, commit: str) -> Listing:
         """Return the commits before `commit` that gates consider, newest first."""
@@ -110,6 +139,21 @@ class WorkflowHistory:
             location, source.branch, commit, WORKFLOW_DIRECTORIES, credentials=credentials
         )
         return _remember(self._workflow_files, commit, paths)
+
+
+def order_earlier_commits(
+    commit: str, first_parents: Sequence[str], parents: ParentsByCommit
+) -> tuple[str, ...]:
+    """Return a commit's first parents and the newest merged commits, each before its ancestors.
+
+    `parents` lists the newest commit first. Merged commits get the room that the others leave.
+    """
+    merged = [sha for sha in parents if sha != commit and sha not in first_parents]
+    chosen = {*first_parents, *merged[: MAX_EARLIER_COMMITS - len(first_parents)]}
+    sorter = TopologicalSorter(parents)
+    for child, parent in pairwise((commit, *first_parents)):  # `parents` may be incomplete
+        sorter.add(child, parent)
+    return tuple(sha for sha in reversed(list(sorter.static_order())) if sha in chosen)
 
 
 def _decide_outcomes(results: CheckResults, later: CheckResults) -> dict[str, CheckOutcome]:
