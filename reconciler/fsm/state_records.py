@@ -1189,8 +1189,8 @@ class CommitApproval(ImmutableRecord, frozen=True, since=7):
     token: str = added_in_format(10, "")
     outlasts_later_commits: bool = ignorable_by_older_nodes(False)
     """The commit stays next if later commits pass the earlier stage. No `apply` reads this."""
-    stage_head: str = ignorable_by_older_nodes("")
-    """The head of the earlier stage's branch at the time of the approval. No `apply` reads this."""
+    branch_head: str = ignorable_by_older_nodes("")
+    """The head of the source's branch at the time of the approval. No `apply` reads this."""
 
 
 class GateState(ImmutableRecord, frozen=True, since=7):

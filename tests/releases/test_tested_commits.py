@@ -164,16 +164,21 @@ def test_revert_at_a_forge_stops_an_approved_commit_until_it_is_approved_again(
     assert stack.is_serving("web", "bug")
 
 
-@pytest.mark.parametrize("pause", [CLOSE_WINDOW.replace("prod", "staging"), ""])
-def test_revert_at_a_gate_of_staging_or_deep_in_the_history_stops_an_approved_commit(
-    stack: Stack, pause: str
+@pytest.mark.parametrize("has_later_commit", [False, True])
+@pytest.mark.parametrize(
+    "pause", [CLOSE_WINDOW.replace("prod", "staging"), "mill git suspend staging", ""]
+)
+def test_revert_that_staging_lacks_or_a_long_history_hides_stops_an_approved_commit(
+    stack: Stack, pause: str, has_later_commit: bool
 ) -> None:
     stack.user.read(CLOSE_WINDOW)
     bug = stage(stack, "bug", "blog")
     stack.user.read(f"mill git approve prod --commit {bug}")
+    if has_later_commit:
+        stage(stack, "later")
     if pause:
         stack.user.read(pause)
-    stack.git("revert", "--no-edit", "HEAD")
+    stack.git("revert", "--no-edit", bug)
     for number in range(0 if pause else MAX_LISTED_COMMITS):
         stack.git("commit", "--allow-empty", "--quiet", "--message", f"note {number}")
     stage(stack, "docs")
@@ -195,6 +200,19 @@ def test_ordinary_commit_at_the_gate_of_staging_leaves_an_approved_commit_next(
     stack.user.read("mill git gate prod --no-window")
     stack.settle()
     assert stack.is_serving("blog", "feature")
+
+
+def test_revert_can_be_approved_while_the_source_is_suspended(stack: Stack) -> None:
+    stage(stack, "bug", "blog")
+    stack.user.read("mill git suspend prod")
+    stack.git("revert", "--no-edit", "HEAD")
+    fix = stage(stack, "fix", "blog")
+    stack.user.read(f"mill git approve prod --commit {fix}")
+    stack.user.read("mill git suspend staging")
+    stage(stack, "docs")
+    stack.user.read("mill git resume prod")
+    stack.settle()
+    assert stack.is_serving("blog", "fix")
 
 
 def test_second_approval_names_later_commits_and_the_command_for_the_newest(stack: Stack) -> None:

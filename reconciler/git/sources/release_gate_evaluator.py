@@ -52,7 +52,6 @@ from reconciler.git.sources.source_repositories import (
 from reconciler.git.sources.workflow_history import WorkflowHistory
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.releases.next_commit import find_pending_resume, list_next_commits
-from reconciler.plan.releases.next_step import find_branch_head
 from reconciler.plan.releases.obstacle_effects import format_error_with_hint
 from reconciler.plan.releases.promotion import find_promotable_commits
 from reconciler.plan.releases.tested_commits import (
@@ -173,8 +172,9 @@ class ReleaseGateEvaluator:
             if problem:
                 continue
             stage = source.gates.after
-            seen = find_newest_commit_at_approval(state, stage, approval)
-            has_revert = await self._has_revert(source, seen, state.sources[stage].head)
+            has_revert = await self._has_revert_since_approval(
+                source, approval, state.sources[stage].head, newest.branch_head
+            )
             if isinstance(has_revert, RepositoryUnreachable):
                 return has_revert
             if not (has_revert or has_lost_precedence(state, source, stage, approval, tested[0])):
@@ -184,24 +184,35 @@ class ReleaseGateEvaluator:
     async def _withhold_if_reverted(
         self, source: Source, approval: CommitApproval, head: str
     ) -> CommitPromotionCandidate | RepositoryUnreachable | None:
-        """Select no commit if the stage's branch has had a revert since an approval, even if the
-        stage has not deployed that revert yet.
+        """Select no commit if there has been a revert since an approval, even if the stage has not
+        deployed that revert yet.
         """
         assert source.gates is not None
         state = self._ledger.state
         staged = find_newest_staged_commit(state, source.gates.after)
         if not staged or approval.commit == head:
             return None
-        seen = find_newest_commit_at_approval(state, source.gates.after, approval)
-        has_revert = await self._has_revert(source, seen, staged)
-        stage_head = find_branch_head(state.sources[source.gates.after])
-        if has_revert is False and approval.stage_head and stage_head not in ("", staged):
-            has_revert = await self._has_revert(source, approval.stage_head, stage_head)
+        has_revert = await self._has_revert_since_approval(source, approval, staged, head)
         if isinstance(has_revert, RepositoryUnreachable):
             return has_revert
         short = approval.commit[:SHORT_COMMIT_CHARS]
         obstacle = f"a later commit may revert the approved commit {short}"
         return CommitPromotionCandidate(head, obstacle=obstacle) if has_revert else None
+
+    async def _has_revert_since_approval(
+        self, source: Source, approval: CommitApproval, staged: str, head: str
+    ) -> bool | RepositoryUnreachable:
+        """Search up to the stage's commit `staged`, and up to the source's own `head`, which is
+        newer while the stage is suspended or waits at a gate.
+        """
+        assert source.gates is not None
+        seen = find_newest_commit_at_approval(self._ledger.state, source.gates.after, approval)
+        has_revert = await self._has_revert(source, seen, staged)
+        if has_revert is not False or not approval.branch_head or head == staged:
+            return has_revert
+        # Either source may have lagged at the approval, so the revert must follow both commits.
+        has_revert = await self._has_revert(source, approval.branch_head, head)
+        return await self._has_revert(source, seen, head) if has_revert is True else has_revert
 
     async def select_tested_commit(self, source: Source, commit: str, head: str) -> PollResult:
         """Read a commit that a user has named. Raises Conflict unless an approval selects it."""

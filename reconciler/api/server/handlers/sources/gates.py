@@ -179,7 +179,6 @@ async def record_approval(ctx: RequestContext, source: str, commit: str, *, rene
     state = ctx.local_cluster_state
     can_withdraw = state.all_nodes_support_format(WITHDRAWAL_FORMAT)
     record = require_source(state, source)
-    stage = state.sources.get(record.gates.after) if record.gates else None
     if renews and can_withdraw and find_approval(record, commit):
         await ctx.server_dependencies.ledger.propose_command(
             WithdrawApproval(source, commit, ctx.caller_name)
@@ -191,7 +190,7 @@ async def record_approval(ctx: RequestContext, source: str, commit: str, *, rene
             ctx.caller_name,
             ctx.token_id if can_withdraw else "",
             outlasts_later_commits=True,
-            stage_head=find_branch_head(stage) if stage else "",
+            branch_head=find_branch_head(record),
         )
     )
 
