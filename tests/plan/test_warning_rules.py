@@ -12,7 +12,7 @@ from reconciler.executor.leader.admission.rollback_route_advice import advise_on
 from reconciler.executor.leader.deploy import memory_failures
 from reconciler.executor.leader.volumes.rescue_advice import _find_replacing_deploy
 from reconciler.executor.rpc.resource_usage import ContainerMemoryUsage, ResourceUser
-from reconciler.fsm.state_records import DeployFailure, Preview
+from reconciler.fsm.state_records import DeployFailure, Preview, ReleaseGates, Source
 from reconciler.plan.probe_hosts import warn_about_probe_host
 from reconciler.plan.releases.commit_progress import list_deploys_with_current_warnings
 from tests.plan.cluster import make_routes
@@ -144,6 +144,8 @@ def test_deploy_with_30_warnings_refers_once_to_the_others(edits, count):
 
 FULL = replace(HEALTHY, was_node_full=True)
 PREVIEW = {"state.preview_sources": {"prod": Preview(parent_source="app", ref="", slug="")}}
+LATER_STAGE = Source(name="later", url="", gates=ReleaseGates(after="prod"))
+STAGE = {"state.sources": {**STATE.sources, "later": LATER_STAGE}}
 
 
 @pytest.mark.parametrize(
@@ -151,6 +153,7 @@ PREVIEW = {"state.preview_sources": {"prod": Preview(parent_source="app", ref=""
     [
         ({}, FULL, "manifests: mill deploy --strategy recreate"),
         (PREVIEW, FULL, 'commit strategy = "recreate" in web'),
+        (STAGE, FULL, 'commit strategy = "recreate" in web'),
         ({"origin.kind": "manual"}, FULL, "same arguments: mill deploy --strategy recreate"),
         ({"origin.kind": "rollback"}, FULL, "repeat the command with --strategy recreate"),
         ({}, HEALTHY, "killed"),

@@ -13,6 +13,7 @@ from reconciler.fsm.allocation_index import find_allocs_of_service
 from reconciler.fsm.commands import WarnDeploy
 from reconciler.fsm.deploy_ids import deploy_number
 from reconciler.fsm.events import ClusterEventData
+from reconciler.fsm.images_by_commit import list_later_stages
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Allocation, Deploy, DeployFailure
 from reconciler.plan.releases.migrations import describe_killed_version
@@ -35,7 +36,9 @@ def add_advice_on_full_node(
         command += f" --environment {spec.environment.name}"
     if deploy.origin.kind == "git":
         advice = f'commit strategy = "recreate" in {", ".join(names)}'
-        if deploy.origin.source not in state.preview_sources:
+        source = deploy.origin.source
+        # After a hotfix, the commit would still not have passed this stage.
+        if source not in state.preview_sources and not list_later_stages(state, source):
             advice += (
                 ", or deploy it as a hotfix, which a revert in git does not undo, by running this "
                 f"in the directory of the commit's manifests: {command}"
