@@ -369,8 +369,8 @@ def roll_back_services(
 ) -> int:
     """Roll services back to an earlier revision.
 
-    Keeps the current number of replicas and uses the newest secrets. The exception is a revision
-    that differs only in a secret: rolling back to it restores the previous value of that secret.
+    Uses the newest secrets and, without --to, keeps the current number of replicas. The exception
+    is a revision that differs only in a secret: rolling back to it restores that secret's value.
 
     Without --hold, the next commit that changes a service replaces its rollback. On a terminal, it
     shows the plan and asks first.
