@@ -206,7 +206,10 @@ class ReleaseGateEvaluator:
         newer while the stage is suspended or waits at a gate.
         """
         assert source.gates is not None
-        seen = find_newest_commit_at_approval(self._ledger.state, source.gates.after, approval)
+        state = self._ledger.state
+        seen = find_newest_commit_at_approval(state, source.gates.after, approval)
+        if approval.branch_head and staged == head:  # the approver may know of a waiting revert
+            staged = find_newest_staged_commit(state, source.gates.after)
         has_revert = await self._has_revert(source, seen, staged)
         if has_revert is not False or not approval.branch_head or head == staged:
             return has_revert
