@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import shutil
 from pathlib import Path
 
@@ -71,6 +72,8 @@ def test_node_with_1_gb_grows_to_300_domains_and_rolls_back_without_a_failed_req
         assert {await site.get_by_http3(host) for host in site.hosts[::10]} == {"v1"}
         results = await load.stop()
         print(f"{results}; Envoy's peak is {site.read_envoy_mb('VmHWM')} MB")
+        early_stops = re.findall(".*drain_timed_out.*", site.machines.agent_log(1))
+        print("containers that stopped while Envoy still used them:", *early_stops, sep="\n")
         assert set(results) == {"v1", "v2"}
         assert site.pebble.issued_count() == 300
         assert site.find_envoy_pid() == envoy
