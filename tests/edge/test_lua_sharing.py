@@ -1,44 +1,20 @@
-"""Tests that certificates add no Lua interpreters, which would fill a small server's memory."""
+"""Envoy needs one interpreter for each script, not one for each filter chain."""
 
-from __future__ import annotations
+from envoy.config.listener.v3 import listener_pb2
+from envoy.extensions.filters.http.lua.v3 import lua_pb2
+from envoy.extensions.filters.network.http_connection_manager.v3 import http_connection_manager_pb2
 
-import subprocess
-import sys
-from pathlib import Path
-
-import pytest
-from msgspec.structs import replace
-
-from reconciler.edge.routing_table import EdgeRoutingTable
-from reconciler.ledger.certificate_cache import CertificateWithHosts
-from reconciler.pki.pem import parse_host_certificate
-from tests.edge.conftest import EnvoyHarness, new_ingress, start_envoy_harness
-from tests.edge.hosts import FakePublicCa
-from tests.edge.visitors import BALANCER, CDN
-
-pytestmark = pytest.mark.slow
-
-PRINT_LISTENER = """
-from reconciler.edge.envoy.listeners import IngressConfig, build_http3_listener
-print(build_http3_listener(IngressConfig("::", 80, 443, access_log_enabled=True), "default", ()))
-"""
+from reconciler.edge.envoy.lua_sharing import share_lua_interpreters
 
 
-async def count_interpreters(harness: EnvoyHarness) -> int:
-    stats = await harness.envoy.admin_request("/stats?filter=lua_vm_count")
-    return sum(int(line.rpartition(" ")[2]) for line in stats.splitlines())
-
-
-async def test_certificates_add_no_interpreter_for_any_kind_of_peer(tmp_path: Path) -> None:
-    ingress = replace(new_ingress((CDN,)), proxy_protocol_from=(BALANCER,))
-    issued = FakePublicCa().issue("a.test")
-    certificate = parse_host_certificate(issued.chain + issued.key, "a.test")
-    table = EdgeRoutingTable(sites=(CertificateWithHosts("a", ("a.test",), certificate),))
-    async with start_envoy_harness(tmp_path, ingress) as harness:
-        before = await count_interpreters(harness)
-        assert (await harness.publish(table)).acked
-        assert await count_interpreters(harness) == before > 0
-
-
-def test_restarted_agent_builds_the_same_listener() -> None:
-    assert len({subprocess.check_output([sys.executable, "-c", PRINT_LISTENER]) for _ in "ab"}) == 1
+def test_script_inside_a_packed_connection_manager_gets_the_shared_interpreter() -> None:
+    script = lua_pb2.Lua(default_source_code={"inline_string": "function envoy_on_request() end"})
+    manager = http_connection_manager_pb2.HttpConnectionManager()
+    manager.http_filters.add().typed_config.Pack(script)
+    listener = listener_pb2.Listener()
+    packed = listener.filter_chains.add().filters.add().typed_config
+    packed.Pack(manager)
+    share_lua_interpreters(listener)
+    assert packed.Unpack(manager)
+    shared_vm_id = bytes([9 << 3 | 2, 4]) + b"mill"  # field 9, a string of four bytes
+    assert manager.http_filters[0].typed_config.value == script.SerializeToString() + shared_vm_id

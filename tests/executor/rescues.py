@@ -47,6 +47,7 @@ def rescue_files(
     image: Mapping[str, str] = {},
     at_start: Mapping[str, str] = {},
     at_restart: Mapping[str, str] = {},
+    while_healthy: Callable[[Path], object] = lambda _file: None,
     on_restart: Callable[[Path], object] = lambda _file: None,
     modified_at: int | None = None,
     mounts: Sequence[str] = (),
@@ -54,13 +55,16 @@ def rescue_files(
 ) -> list[Rescue]:
     """Return the rescues of a container of `web` that wrote `written` while it was healthy.
 
-    A later start calls `on_restart` with each file. `modified_at` backdates the written files.
+    `while_healthy` is called with each file of the first start, and a later start calls
+    `on_restart` with each file. `modified_at` backdates the written files.
     """
     root = Path(tempfile.mkdtemp(dir=scratch))
     write_files(root / "image", {"app/main.py": "code", **image})
     write_files(root / "top", at_start)
     changes = [_mark_time(root)]
     write_files(root / "top", written)
+    for name in at_start:
+        while_healthy(root / "top" / name)
     for name in written if modified_at else ():
         os.utime(root / "top" / name, (modified_at, modified_at))
     changes.append(_mark_time(root))

@@ -11,9 +11,9 @@ from reconciler.edge.routing_table import is_healthy_endpoint
 from reconciler.executor.leader.memory_priority import should_yield_memory
 from reconciler.fsm.state_records import ReplicaSlot
 from reconciler.language.spec import Volume
-from reconciler.plan import restart_policy
+from reconciler.plan import alloc_stops, restart_policy
 from reconciler.plan.drain import DrainMove, can_stop_old_alloc_early
-from tests.plan.watched_release import ALLOCS, DB, RUNNING, edit_release
+from tests.plan.watched_release import ALLOCS, DB, RUNNING, WEB, edit_release
 
 STATE = edit_release({})
 HEALTHY = replace(STATE.allocations[ALLOCS["web"]], scheduled_ms=0, started_ms=1, healthy_ms=2)
@@ -129,3 +129,23 @@ def test_new_replica_is_killed_first_only_in_an_ordinary_release(edits, fields, 
     state = edit_release(RUNNING | {"web.change.digest": "next"} | edits)
     starting = replace(HEALTHY, id="web-next", status="starting", live=False, **fields)
     assert should_yield_memory(state, starting) is expected
+
+
+SCRATCH = (Volume(name="scratch", path="/data", ephemeral=True),)
+DATA = (Volume(name="data", path="/data", size_bytes=1),)
+
+
+@pytest.mark.parametrize(
+    ("fields", "role"),
+    [
+        ({"port": None}, alloc_stops._WORKER),
+        ({"port": None, "per_node": True}, alloc_stops._SERVER),
+        ({}, alloc_stops._SERVER),
+        ({"volumes": SCRATCH}, alloc_stops._CACHE),
+        ({"volumes": SCRATCH, "routes": WEB.routes}, alloc_stops._SERVER),
+        ({"volumes": DATA}, alloc_stops._DATABASE),
+        ({"volumes": DATA, "routes": WEB.routes}, alloc_stops._SERVER),
+    ],
+)
+def test_only_a_service_with_a_port_a_volume_and_no_route_stops_last(fields, role):
+    assert alloc_stops._get_role(replace(DB, **fields)) == role

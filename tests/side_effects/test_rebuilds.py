@@ -167,6 +167,18 @@ def test_revert_keeps_the_images_of_a_rollback_and_ends_the_hold(
     assert repo.list_images("api") + repo.list_images("web") == images
 
 
+def test_rebuild_of_a_revert_builds_instead_of_keeping_the_rollbacks_image(repo: Monorepo) -> None:
+    old_images = repo.list_images("web")
+    repo.commit(web="bad")
+    repo.rebuild()
+    repo.run("mill rollback web --to 1 --yes")
+    repo.change(web="v1")
+    repo.push("Revert web")
+    repo.rebuild()
+    assert repo.list_images("web") != old_images
+    assert repo.list_images("web")[0].endswith("-v1")
+
+
 def test_removal_of_a_held_service_is_no_revert(repo: Monorepo) -> None:
     good = repo.live
     repo.commit(web="bad")

@@ -142,6 +142,17 @@ def test_upload_counts_although_a_restart_changed_its_mode(
     assert (rescue.path, rescue.new_path) == ("/app/uploads", "")
 
 
+def test_file_of_the_start_counts_once_the_healthy_service_has_renamed_it(tmp_path: Path) -> None:
+    (rescue,) = rescue_files(
+        tmp_path,
+        tmp_path,
+        {},
+        at_start=make_files("app/uploads/incoming.pdf"),
+        while_healthy=lambda file: file.rename(file.with_name("invoice.pdf")),
+    )
+    assert rescue.path == "/app/uploads"
+
+
 @pytest.mark.parametrize("modified_at", [1, 2**33])
 def test_files_that_a_restart_unpacks_leave_no_rescue(tmp_path: Path, modified_at: int) -> None:
     assert not rescue_files(
