@@ -87,7 +87,7 @@ def test_leave_without_a_drain_keeps_the_files_of_its_containers(
     assert lines == ["  shop stops on node-1", LOGS, *CLEANUP, KEPT_RESCUE, KEPT_ORPHAN]
     assert list_invoices(machines) == {"a", "b"}
     assert {path.name for path in machines.data_dir(1).iterdir()} == {"rescues", "left"}
-    assert not machines.processes(1)
+    machines.wait_until(lambda: not machines.processes(1))  # a process may still be exiting
 
 
 def test_forced_leave_reports_a_damaged_runtime_and_keeps_earlier_rescues(
