@@ -103,6 +103,7 @@ class AgentConnection(msgspec.Struct):
     `clock_offset_ms`: the agent's wall clock minus this node's monotonic clock.
     `heartbeat`: the latest heartbeat.
     `edge_index`: the highest edge index in any heartbeat.
+    `is_ingress_stale`: its routes have been outdated for STALE_INGRESS_S.
     `is_expected`: the first connection attempt has not failed, and began less than
     FIRST_CONNECTION_GRACE_S ago.
     """
@@ -139,6 +140,7 @@ class AgentConnection(msgspec.Struct):
     version: str = ""
     connection_error: str = ""
     lag: NodeLag | None = None
+    is_ingress_stale: bool = False
     fault_seen_at: float = float("-inf")
     """When a heartbeat last reported a fault. Earlier failed work is attributed to that fault."""
     requests: asyncio.Queue[AgentRequest] = msgspec.field(

@@ -1,4 +1,4 @@
-"""The stop timeout that the leader sends, and its warning if a container outlasts that."""
+"""When the leader stops a container, with which timeout, and its warning if that is outlasted."""
 
 from __future__ import annotations
 
@@ -7,8 +7,10 @@ import asyncio
 import pytest
 
 from reconciler.executor.leader.lifecycle.stop_old_allocs import OldAllocShutdownController
-from reconciler.executor.rpc.messages import AllocReport
+from reconciler.executor.leader.nodes.lag_monitor import NodeLagMonitor
+from reconciler.executor.rpc.messages import AllocReport, Heartbeat
 from reconciler.fsm.stop_verdict import StopVerdict
+from reconciler.util.aligned_timers import TICK_S
 from tests.executor.leader.reported_release import ReportedRelease
 from tests.plan.watched_release import ALLOCS, DEPLOY, RUNNING, WEB
 
@@ -37,6 +39,59 @@ def test_longer_live_timeout_applies_unless_a_singleton_was_replaced(edits, time
     release = ReportedRelease({"web.spec.stop_timeout_ms": 90_000} | edits)
     run_controller(release)
     assert release.agents["node-1"].requests.get_nowait().stop_timeout_ms == timeout_ms
+
+
+REPLACED = STOPPING | {"standby.routed": True, "standby.address": "10.0.1.9"}
+BUSY = {"node-2.agent.heartbeat": Heartbeat(at_ms=0, busy=("10.0.1.9",))}
+NEVER = 999
+
+
+@pytest.mark.parametrize(
+    ("edits", "switch_s", "stop_s"),
+    [
+        ({}, 0, 0),
+        (BUSY, 0, 10),
+        ({}, 15, 15),
+        (BUSY, 15, 24),  # 10 s after the last pass that saw the old route
+        (BUSY, 25, 30),
+        ({}, NEVER, 30),
+        ({"standby.routed": False}, NEVER, 0),
+        ({"node-2.agent.is_ingress_stale": True}, NEVER, 10),
+        ({"node-2.agent.connected": False, "node-2.agent.is_expected": True}, NEVER, 10),
+        ({"web.status": "running"}, NEVER, 2),
+        ({"web.status": "running", "web.service.live": 0}, NEVER, 10),
+    ],
+)
+def test_replaced_container_waits_for_an_ingress_that_switches_late(edits, switch_s, stop_s):
+    release = ReportedRelease(REPLACED | edits, now_s=100)
+    controller = OldAllocShutdownController(release.ledger, release.agents)
+    for elapsed_s in range(60):
+        release.clock.now_s = 100 + elapsed_s
+        for agent in release.agents.all_connections():
+            if agent.node != "node-2" or elapsed_s >= switch_s:
+                agent.edge_index = release.state.index
+        release.run(controller._reconcile())
+        if not release.agents["node-1"].requests.empty():
+            break
+    assert elapsed_s == stop_s
+
+
+def test_ingress_that_stays_behind_delays_only_the_first_stops():
+    async def watch_ingresses():
+        monitor = asyncio.create_task(NodeLagMonitor(release.ledger, release.agents, dict).run())
+        stale = []
+        for elapsed_s in range(50):
+            release.clock.now_s = 100 + elapsed_s
+            if elapsed_s == 40:
+                agent.heartbeat = Heartbeat(at_ms=0, edge_index=release.state.index)
+            await asyncio.sleep(TICK_S)
+            stale.append(agent.is_ingress_stale)
+        monitor.cancel()
+        return stale[25], stale[35], stale[45]
+
+    release = ReportedRelease({}, now_s=100)
+    agent = release.agents["node-2"]
+    assert release.run(watch_ingresses()) == (False, True, False)
 
 
 @pytest.mark.parametrize(

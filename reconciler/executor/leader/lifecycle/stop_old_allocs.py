@@ -18,6 +18,7 @@ from reconciler.executor.leader.container_start_request import RUN_STOP_TIMEOUT_
 from reconciler.executor.leader.deploy_warnings import add_lasting_warning
 from reconciler.executor.leader.lifecycle.container_fault_events import record_container_incident
 from reconciler.executor.leader.lifecycle.control_loop_pacing import delay_between_loop_iterations_s
+from reconciler.executor.leader.nodes.lag_monitor import STALE_INGRESS_S
 from reconciler.executor.leader.volumes.rescue_advice import warn_deploy_of_rescues
 from reconciler.executor.rpc.messages import StopRequest
 from reconciler.fsm import commands as c
@@ -60,17 +61,28 @@ MAX_CONCURRENT_PROPOSALS = 256
 """How many stopped containers are recorded at once. Their entries share a Raft commit."""
 
 
+class _Drain(msgspec.Struct):
+    """The wait for a container's in-flight requests. It left the routes at the log's `index`."""
+
+    index: int
+    started_at: float
+    timeout_s: float
+    deadline: float
+
+    def restart_timeout(self, now: float) -> None:
+        """Count the timeout from now, but extend it to at most STALE_INGRESS_S in total."""
+        latest = self.started_at + max(self.timeout_s, STALE_INGRESS_S)
+        self.deadline = min(now + self.timeout_s, latest)
+
+
 class OldAllocShutdownController(msgspec.Struct):
     """The leader's loop that stops retired allocations and task runs, once their in-flight requests
     have finished.
-
-    `_drain_deadlines` maps each to the deadline for its in-flight requests, and the log index at
-    which it left the routes.
     """
 
     ledger: Ledger
     agents: AgentPool
-    _drain_deadlines: dict[str, tuple[float, int]] = msgspec.field(default_factory=dict)
+    _drains: dict[str, _Drain] = msgspec.field(default_factory=dict)
     _sent_stops: dict[str, tuple[object, float]] = msgspec.field(default_factory=dict)
 
     async def run(self) -> None:
@@ -92,9 +104,8 @@ class OldAllocShutdownController(msgspec.Struct):
             *select_by_status(state.runs, {"stopping"}),
         ]
         now = self.ledger.clock.monotonic()
-        self._drain_deadlines = {
-            holder.id: self._drain_deadlines.get(holder.id)
-            or (now + _drain_timeout_ms(state, holder) / 1000, state.index)
+        self._drains = {
+            holder.id: self._drains.get(holder.id) or _start_drain(state, holder, now)
             for holder in stopping
         }
         if stopping:
@@ -102,7 +113,7 @@ class OldAllocShutdownController(msgspec.Struct):
         for agent in self.agents.all_connections():
             if agent.connected:
                 self._stop_orphans(agent)
-        tracked = set(self._drain_deadlines).union(
+        tracked = set(self._drains).union(
             *(agent.allocs for agent in self.agents.all_connections())
         )
         self._sent_stops = {k: v for k, v in self._sent_stops.items() if k in tracked}
@@ -112,34 +123,47 @@ class OldAllocShutdownController(msgspec.Struct):
         """Stop the containers whose requests have finished, and record those that are gone.
 
         A container is drained once every edge has removed it and has no request in flight
-        to it.
+        to it. While a slow edge still sends requests to a replaced container, its timeout does not
+        run. An edge that is disconnected or stale may never switch, and extends no timeout.
         """
+        state = self.ledger.state
         now = self.ledger.clock.monotonic()
         edges = self.agents.agents_serving_traffic(seen_within_s=RECONNECT_GRACE_S)
         served_index = min((agent.edge_index for agent in edges), default=0)
+        awaited_index = min(
+            (edge.edge_index for edge in edges if edge.connected and not edge.is_ingress_stale),
+            default=state.index,
+        )
         busy_addresses = set[str]().union(*(agent.heartbeat.busy for agent in edges))
-        still_needed = select_services_that_stop_later(self.ledger.state, stopping)
+        still_needed = select_services_that_stop_later(state, stopping)
         removed: list[tuple[AllocOrRun, AgentConnection]] = []
         for holder in stopping:
             with contain("allocation", holder.id):
-                until, index = self._drain_deadlines[holder.id]
+                drain = self._drains[holder.id]
+                was_routed = isinstance(holder, Allocation) and holder.routed
+                if (
+                    was_routed
+                    and awaited_index < drain.index
+                    and _has_serving_replica(state, holder.service)
+                ):
+                    drain.restart_timeout(now)
                 agent = self.agents.get_if_connected(holder.node)
                 if agent is None:
                     continue  # an unreachable node becomes `down`, and its allocations `lost`
                 if holder.id in agent.removed_allocs:
                     removed.append((holder, agent))
-                elif holder.service in still_needed and now < until + MAX_STOP_WAIT_S:
+                elif holder.service in still_needed and now < drain.deadline + MAX_STOP_WAIT_S:
                     continue
-                elif not (isinstance(holder, Allocation) and holder.routed) or (
-                    served_index >= index and holder.address not in busy_addresses
+                elif not was_routed or (
+                    served_index >= drain.index and holder.address not in busy_addresses
                 ):
                     self._send_stop(holder.id, agent)
-                elif now >= until:
+                elif now >= drain.deadline:
                     if holder.id not in self._sent_stops:
                         log.info(
                             "drain_timed_out",
                             alloc=holder.id,
-                            still_routing=[e.node for e in edges if e.edge_index < index],
+                            still_routing=[e.node for e in edges if e.edge_index < drain.index],
                             busy=[e.node for e in edges if holder.address in e.heartbeat.busy],
                         )
                     self._send_stop(holder.id, agent)
@@ -229,6 +253,11 @@ def _requested_stop_timeout_ms(state: State, alloc_id: str) -> int:
     return get_stop_timeout_ms(state, alloc)
 
 
+def _start_drain(state: State, holder: AllocOrRun, now: float) -> _Drain:
+    timeout_s = _drain_timeout_ms(state, holder) / 1000
+    return _Drain(state.index, now, timeout_s, deadline=now + timeout_s)
+
+
 def _drain_timeout_ms(state: State, holder: AllocOrRun) -> int:
     """Return how long in-flight requests may take before the container is stopped: its own stop
     timeout, or less if its service is down meanwhile or is a database that stays stopped.
@@ -262,5 +291,8 @@ def _drain_timeout_of_spec_ms(state: State, spec: ServiceSpec) -> int:
 
 def _is_service_down(state: State, service: str) -> bool:
     """Return True if a service should have a replica, but none serves."""
-    allocs = find_allocs_of_service(state.allocations, service)
-    return is_meant_to_run(state, service) and not any(map(is_serving, allocs))
+    return is_meant_to_run(state, service) and not _has_serving_replica(state, service)
+
+
+def _has_serving_replica(state: State, service: str) -> bool:
+    return any(map(is_serving, find_allocs_of_service(state.allocations, service)))

@@ -80,7 +80,9 @@ class NodeLagMonitor(msgspec.Struct):
         for agent in self.agents.all_connections():
             if targets := self._targets.get(agent.node):
                 served = agent.heartbeat.edge_index
-                if targets.ingress.measure_lag_s(served, newest, now) >= STALE_INGRESS_S:
+                lag_s = targets.ingress.measure_lag_s(served, newest, now)
+                agent.is_ingress_stale = lag_s >= STALE_INGRESS_S
+                if agent.is_ingress_stale:
                     stale.append(agent)
                 elif not agent.heartbeat.edge_error:
                     current_index = max(current_index, served)
