@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from reconciler.executor.containerd.rescue_record import Rescue
 from reconciler.fsm.images import BaseImage, BuildInputs
 from tests.side_effects.world import World
 
@@ -132,6 +133,8 @@ def test_deploy_warns_about_what_it_finds_while_it_runs(world: World) -> None:
         "tools.internal is served over plain HTTP",
         "notify, which runs after the deploy, failed",
     )
+    kept = world.reader.read_json("mill deploy-show")["warnings"]
+    assert "stores data in /var/lib/data" in str(kept)
     assert not list_missing(
         list_warnings(world, "mill deploy --environment staging"),
         "authenticates requests with production's sso",
@@ -188,6 +191,31 @@ def test_rollback_of_a_hotfix_advises_no_revert(world: World) -> None:
     output += "".join(world.cluster.forge.notifications)
     assert "only a hotfix was undone" in output
     assert "revert the commit" not in output
+
+
+def test_rollback_of_a_commit_advises_a_revert_after_the_rollback_of_a_hotfix(world: World) -> None:
+    world.edit("shop/app.mill", 'WORKER = "1"', 'WORKER = "2"')
+    world.run("mill deploy", "mill rollback worker")
+    world.edit("shop/app.mill", 'WORKER = "2"', 'WORKER = "3"')
+    world.release()
+    world.cluster.wait(60)
+    world.cluster.forge.notifications.clear()
+    world.run("mill rollback worker")
+    world.cluster.wait(60)
+    notifications = "".join(world.cluster.forge.notifications)
+    assert "revert the commit" in notifications
+    assert "only a hotfix was undone" not in notifications
+
+
+def test_rescue_is_not_disposable_by_a_manifest_that_may_be_outdated(world: World) -> None:
+    world.edit("shop/app.mill", 'env { WORKER = "1" }', 'disposable_paths = ["/cache"]')
+    world.release()
+    node = world.cluster.processes[world.cluster.log.leader].node
+    rescue = Rescue(id="r-1", service="worker", alloc="worker-1", path="/cache", since_ms=0)
+    node.applied_position.index = node.ledger.state.index
+    assert node._is_rescue_disposable(rescue)
+    node.applied_position.index += 1  # as after a start, until the node has replayed its log
+    assert not node._is_rescue_disposable(rescue)
 
 
 def test_approved_commit_is_no_longer_said_to_wait(world: World) -> None:
