@@ -496,11 +496,15 @@ class EdgeController:
 
     async def _publish_envoy(self, state: State) -> None:
         """Publish the routing table to Envoy, and again without whatever it rejects."""
+        if self._nat:
+            self._nat.set_envoy_current(is_current=False)
         result = await self._send_table(state)
         while await self._rejections.find_causes(self._table, result.rejected_kinds):
             self._table = self._desired_table(state)
             result = await self._send_table(state)
         self._envoy_error = result.error
+        if self._nat:
+            self._nat.set_envoy_current(is_current=result.acked)
         if RDS in result.rejected_kinds:  # the cause is unknown, so the next retry starts afresh
             self._table = self._rejections.close_unconfirmed_access_rules(self._table)
             await self._send_table(state)

@@ -27,11 +27,14 @@ from reconciler.net.tcp_sockets import (
     list_tcp_connections,
 )
 from reconciler.plan.alloc_stops import get_stop_timeout_ms
+from reconciler.util.asyncio_helpers import completes_within
 
 log = structlog.get_logger()
 
 GRACE_PERIOD_S = 1.0
 """A stopping program gets this long to react to its signal."""
+MAX_ENVOY_WAIT_S = 30.0
+"""An Envoy that never switches must not keep other callers on the old version."""
 MIN_PAUSE_S = 0.01
 """A shorter pause may be within a response, such as between its headers and its body."""
 MIN_POLL_INTERVAL_S, MAX_POLL_INTERVAL_S = 0.05, 10.0
@@ -41,15 +44,20 @@ connections to the container.
 
 
 class ReplacedConnectionCloser:
-    """Closes the incoming connections of this node's replaced containers."""
+    """Closes the incoming connections of this node's replaced containers.
+
+    `envoy_is_current` is clear while this node's Envoy may still use older routes.
+    """
 
     def __init__(self, layout: NodeNetworkLayout) -> None:
         self._layout = layout
         self._state = State()
         self._has_new_state = asyncio.Event()
+        self.envoy_is_current = asyncio.Event()
+        self.envoy_is_current.set()
 
     def update(self, state: State) -> None:
-        """Record the state that the edge serves."""
+        """Record the state that the NAT rules serve."""
         self._state = state
         self._has_new_state.set()
 
@@ -92,6 +100,7 @@ class ReplacedConnectionCloser:
         else ends the other connections of a standby, so those are closed when a stopping container
         would be killed: after one `stop_timeout` to drain, and another to exit.
         """
+        await completes_within(MAX_ENVOY_WAIT_S, self.envoy_is_current.wait())
         await asyncio.sleep(stop_timeout_s + GRACE_PERIOD_S)
         deadline = monotonic()
         must_close_all = alloc.standby

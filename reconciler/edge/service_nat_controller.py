@@ -90,6 +90,13 @@ class ServiceNatController:
         self._update_tracker()
         self._replaced.update(state)
 
+    def set_envoy_current(self, *, is_current: bool) -> None:
+        """Record whether Envoy has accepted the newest routes."""
+        if is_current:
+            self._replaced.envoy_is_current.set()
+        else:
+            self._replaced.envoy_is_current.clear()
+
     def request_reload(self) -> None:
         """Make the next `apply` load all rules, because another program may have removed them."""
         self._applied = None

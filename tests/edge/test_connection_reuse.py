@@ -34,3 +34,21 @@ async def test_missing_namespace_is_logged_for_a_standby_with_a_known_spec(edits
     with capture_logs() as logs, pytest.raises(TimeoutError):
         await asyncio.wait_for(closer.run(), WEB.stop_timeout_ms / 1000 + 1.5)
     assert {line["alloc"] for line in logs if line["event"] == "connections_not_ended"} == warned
+
+
+@pytest.mark.parametrize(("switch_s", "reset_s"), [(0, 11), (15, 26), (999, 41)])
+async def test_resets_wait_for_a_slow_envoy_but_not_forever(switch_s, reset_s):
+    enable_virtual_time()
+    layout = NodeNetworkLayout("absent", "node-1", 1)
+    closer = ReplacedConnectionCloser(layout)
+    closer.envoy_is_current.clear()
+    closer.update(edit_release({"standby.address": layout.subnet.replace("0/24", "9")}))
+    switch = asyncio.get_running_loop().call_later(switch_s, closer.envoy_is_current.set)
+    task = asyncio.create_task(closer.run())
+    with capture_logs() as attempts:
+        await asyncio.sleep(reset_s - 0.5)
+        assert not attempts
+        await asyncio.sleep(1)
+        assert attempts
+    switch.cancel()
+    task.cancel()

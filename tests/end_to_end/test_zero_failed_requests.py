@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
+import contextlib
+import ctypes
 import os
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
-from tests.end_to_end.conftest import EndToEndCluster
+from reconciler.edge.envoy.process import EnvoyProcess
+from reconciler.node.config import load_node_config
+from tests.end_to_end.conftest import EndToEndCluster, eventually
 from tests.end_to_end.load import generate_load
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(600), pytest.mark.slow]
 
 ROUNDS = int(os.environ.get("MILL_UPDATES", "4"))
+PTRACE_DETACH, PTRACE_SEIZE, PTRACE_INTERRUPT = 17, 0x4206, 0x4207
 
 
 def manifest(tag: str, round_: int, extra: str = "") -> str:
@@ -58,4 +65,41 @@ async def test_no_request_fails_during_good_and_broken_updates(
         )
     assert traffic.failures == []
     assert sent > 100 * ROUNDS
+    assert set(traffic.versions) == {"v1", "v2"}
+
+
+@contextlib.contextmanager
+def pause_route_updates(cluster: EndToEndCluster, node: str) -> Iterator[None]:
+    """Stop only Envoy's main thread, as if it loaded certificates. Its workers still serve."""
+    config = load_node_config(cluster.dev.data_dir / node / "node.json")
+    pid = EnvoyProcess(Path(config.run) / "envoy").pid
+    ptrace = ctypes.CDLL(None).ptrace
+    assert ptrace(PTRACE_SEIZE, pid, None, None) == ptrace(PTRACE_INTERRUPT, pid, None, None) == 0
+    os.waitpid(pid, 0)
+    try:
+        yield
+    finally:
+        assert ptrace(PTRACE_DETACH, pid, None, None) == 0
+
+
+@pytest.mark.parametrize("watch", ["", 'watch = "20s";'])
+async def test_no_request_fails_if_an_ingress_switches_after_the_stop_timeout(
+    cluster: EndToEndCluster, watch: str
+) -> None:
+    """The containers run on the slow node. Any other would reset their connections meanwhile."""
+    settings = f'nodes = ["node-2"]; stop_timeout = "1s"; {watch} bake'
+    old, new = (manifest(tag, 0).replace("bake", settings) for tag in ("v1", "v2"))
+    await cluster.deploy(old)
+    async with (
+        generate_load(cluster.http_port("node-2"), host="app.example.com") as traffic,
+        cluster.client() as client,
+    ):
+        with contextlib.ExitStack() as pause:
+            pause.enter_context(pause_route_updates(cluster, "node-2"))
+            async for event in client.deploy({"app.mill": new.replace("REG", cluster.registry)}):
+                if "node-2 may still route" in event.step.message:
+                    pause.close()
+        assert event.step.outcome == "deployed"
+        await eventually(lambda: "v2" in traffic.versions)
+    assert traffic.failures == []
     assert set(traffic.versions) == {"v1", "v2"}
