@@ -34,7 +34,9 @@ log = structlog.get_logger()
 GRACE_PERIOD_S = 1.0
 """A stopping program gets this long to react to its signal."""
 MAX_ENVOY_WAIT_S = 30.0
-"""An Envoy that never switches must not keep other callers on the old version."""
+"""How long closing connections waits for Envoy to apply new routes. Without this limit, a hung
+Envoy would leave clients that bypass it connected to the old container.
+"""
 MIN_PAUSE_S = 0.01
 """A shorter pause may be within a response, such as between its headers and its body."""
 MIN_POLL_INTERVAL_S, MAX_POLL_INTERVAL_S = 0.05, 10.0

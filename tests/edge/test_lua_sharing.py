@@ -1,4 +1,4 @@
-"""Envoy needs one interpreter for each script, not one for each filter chain."""
+"""Filter chains share their Lua scripts, so that Envoy runs only one interpreter per script."""
 
 from envoy.config.listener.v3 import listener_pb2
 from envoy.extensions.filters.http.lua.v3 import lua_pb2

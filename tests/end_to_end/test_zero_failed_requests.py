@@ -86,7 +86,9 @@ def pause_route_updates(cluster: EndToEndCluster, node: str) -> Iterator[None]:
 async def test_no_request_fails_if_an_ingress_switches_after_the_stop_timeout(
     cluster: EndToEndCluster, watch: str
 ) -> None:
-    """The containers run on the slow node. Any other would reset their connections meanwhile."""
+    """The containers are pinned to the node whose Envoy is paused, because of a documented limit:
+    a node does not wait for another node's Envoy before it resets connections.
+    """
     settings = f'nodes = ["node-2"]; stop_timeout = "1s"; {watch} bake'
     old, new = (manifest(tag, 0).replace("bake", settings) for tag in ("v1", "v2"))
     await cluster.deploy(old)

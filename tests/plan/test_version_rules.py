@@ -61,7 +61,7 @@ def test_only_a_later_rebuild_outdates_an_image(rebuilds_ms, digest, older_diges
         (WEB, replace(WEB, image="other"), False),
     ],
 )
-def test_settings_are_equal_if_at_most_the_built_image_differs(spec, other, expected):
+def test_settings_comparison_ignores_only_the_built_image(spec, other, expected):
     assert has_settings_of(spec, other) is expected
 
 

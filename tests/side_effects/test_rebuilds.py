@@ -167,7 +167,7 @@ def test_revert_keeps_the_images_of_a_rollback_and_ends_the_hold(
     assert repo.list_images("api") + repo.list_images("web") == images
 
 
-def test_rebuild_of_a_revert_builds_instead_of_keeping_the_rollbacks_image(repo: Monorepo) -> None:
+def test_no_cache_after_a_revert_builds_a_new_image(repo: Monorepo) -> None:
     old_images = repo.list_images("web")
     repo.commit(web="bad")
     repo.rebuild()

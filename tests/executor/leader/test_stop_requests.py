@@ -1,4 +1,4 @@
-"""When the leader stops a container, with which timeout, and its warning if that is outlasted."""
+"""The timing and timeout of the leader's stop requests, and its warning about killed containers."""
 
 from __future__ import annotations
 

@@ -62,7 +62,10 @@ MAX_CONCURRENT_PROPOSALS = 256
 
 
 class _Drain(msgspec.Struct):
-    """The wait for a container's in-flight requests. It left the routes at the log's `index`."""
+    """The time that a stopping container gets to finish its in-flight requests.
+
+    `index` is the Raft log index at which the container was removed from the routes.
+    """
 
     index: int
     started_at: float
@@ -70,7 +73,10 @@ class _Drain(msgspec.Struct):
     deadline: float
 
     def restart_timeout(self, now: float) -> None:
-        """Count the timeout from now, but extend it to at most STALE_INGRESS_S in total."""
+        """Move the deadline to `timeout_s` from now.
+
+        The whole drain lasts at most STALE_INGRESS_S, or `timeout_s` if that is longer.
+        """
         latest = self.started_at + max(self.timeout_s, STALE_INGRESS_S)
         self.deadline = min(now + self.timeout_s, latest)
 
