@@ -18,6 +18,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from types import FrameType
 
+from bench.processes import list_children
 from reconciler.dev.cluster import DevCluster, DevClusterOptions
 from reconciler.executor.containerd.daemon import purge_daemon
 
@@ -86,7 +87,7 @@ def _remove_leftovers(directory: Path) -> None:
         asyncio.run(DevCluster(DevClusterOptions(data=identity.parent), print).reset(volumes=True))
     for config in [*directory.glob("*/*/config.toml"), *directory.glob("*/*/*/config.toml")]:
         purge_daemon(config.parent)
-    while children := _list_children():
+    while children := list_children(os.getpid()):
         for pid in children:
             with contextlib.suppress(ProcessLookupError, ChildProcessError):
                 os.kill(pid, signal.SIGKILL)
@@ -96,8 +97,3 @@ def _remove_leftovers(directory: Path) -> None:
         if Path(mount_point).is_relative_to(directory):
             subprocess.run(["umount", "--lazy", mount_point], check=False)
     shutil.rmtree(directory, ignore_errors=True)
-
-
-def _list_children() -> list[int]:
-    lists = Path("/proc/self/task").glob("*/children")
-    return [int(pid) for children in lists for pid in children.read_text().split()]

@@ -24,6 +24,7 @@ from unittest.mock import patch
 
 import httpx
 
+from bench.processes import list_children
 from bench.swarm import (
     SwarmUnavailableError,
     install_docker,
@@ -210,10 +211,10 @@ class SwarmServer:
 
     def list_processes(self) -> dict[int, str]:
         assert self._engine is not None
-        (init,) = _list_children(self._engine.pid)  # the shell that stands in for systemd
-        pids = _list_children(init)
+        (init,) = list_children(self._engine.pid)  # the shell that stands in for systemd
+        pids = list_children(init)
         for pid in pids:
-            pids += _list_children(pid)
+            pids += list_children(pid)
         return _name_processes(pids)
 
     def kill(self) -> None:
@@ -345,14 +346,6 @@ def _read_caddy_files() -> dict[str, bytes]:
     listing = subprocess.run(["ldd", caddy], capture_output=True, text=True, check=False).stdout
     libraries = {path: Path("/", path).read_bytes() for path in re.findall(r"\s/(\S+)", listing)}
     return {"caddy": Path(caddy).read_bytes(), **libraries}
-
-
-def _list_children(pid: int) -> list[int]:
-    children: list[int] = []
-    for thread in Path(f"/proc/{pid}/task").glob("*/children"):
-        with contextlib.suppress(OSError):  # The thread has exited.
-            children += map(int, thread.read_text().split())
-    return children
 
 
 def _name_processes(pids: list[int]) -> dict[int, str]:

@@ -86,9 +86,10 @@ class Container:
     def list_other_processes(self) -> list[str]:
         """Return the status line of each process but the first, including zombies."""
         lines = []
-        for path in Path(f"/proc/{self.pid}/root/proc").glob("[0-9]*/stat"):
+        # A pattern that includes the file would raise ProcessLookupError if a process exits.
+        for process in Path(f"/proc/{self.pid}/root/proc").glob("[0-9]*"):
             with contextlib.suppress(OSError):
-                lines.append(path.read_text()[:40])
+                lines.append((process / "stat").read_text()[:40])
         return [line for line in lines if not line.startswith("1 ")]
 
     async def wait_for_hanging(self, count: int) -> None:

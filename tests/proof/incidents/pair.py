@@ -197,10 +197,11 @@ class Pair:
 
     def _list_processes(self, replica: str) -> list[int]:
         pids = []
-        for path in Path("/proc").glob("[0-9]*/environ"):
+        for process in Path("/proc").glob("[0-9]*"):
             with contextlib.suppress(OSError):
-                if f"MILL_ALLOC={replica}".encode() in path.read_bytes().split(b"\0"):
-                    pids.append(int(path.parent.name))
+                variables = (process / "environ").read_bytes().split(b"\0")
+                if f"MILL_ALLOC={replica}".encode() in variables:
+                    pids.append(int(process.name))
         return pids
 
     # -- traffic -------------------------------------------------------------------------------
