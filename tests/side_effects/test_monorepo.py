@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
+from collections.abc import Iterator
+
 import pytest
 from msgspec.structs import replace
 
@@ -14,6 +17,9 @@ from tests.side_effects import outside
 from tests.side_effects.monorepo import API_BUILD, BASE, STAGING, Monorepo
 
 pytestmark = pytest.mark.slow
+
+MAX_RETRY_DELAY_S = 400.0
+"""The longest backoff of a commit, plus one poll interval."""
 
 
 def test_commit_builds_only_its_readers_under_a_new_leader(repo: Monorepo) -> None:
@@ -204,19 +210,84 @@ def test_image_without_a_record_is_kept_only_while_its_context_is(undeployed: Mo
         undeployed.commit(docs="v2")
 
 
-def test_commit_whose_files_cannot_be_listed_is_built(
-    repo: Monorepo, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@contextlib.contextmanager
+def fail_listings() -> Iterator[None]:
+    """Make the forge fail whenever the files of a build context are listed."""
     run_query = outside.run_query
 
-    def fail_listings(query: object, *arguments: object) -> object:
+    def respond(query: object, *arguments: object) -> object:
         if isinstance(query, ListBuildContext):
             return RepositoryUnreachable("the forge is down")
         return run_query(query, *arguments)
 
-    monkeypatch.setattr(outside, "run_query", fail_listings)
-    with repo.expect_work("api web", "api migrate web"):
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(outside, "run_query", respond)
+        yield
+
+
+def test_commit_whose_files_cannot_be_listed_is_built(repo: Monorepo) -> None:
+    with fail_listings(), repo.expect_work("api web", "api migrate web"):
         repo.commit(web="v2")
+
+
+@pytest.mark.parametrize("has_staging", [False, True])
+@pytest.mark.parametrize("command", ["rollback web --yes", "deploy web.mill", "scale web=3"])
+def test_commit_whose_files_cannot_be_listed_undoes_no_manual_change(
+    repo: Monorepo, command: str, has_staging: bool
+) -> None:
+    repo.run("mill git set prod --poll 1m")
+    if has_staging:
+        repo.add_staging()
+    repo.commit(web="bad")
+    repo.change(web="fixed")
+    repo.run(f"mill {command}")
+
+    def list_code() -> list[str]:
+        return [image.partition("-")[2] for image in repo.list_images("web")]
+
+    expected = list_code()
+    with fail_listings():
+        repo.commit(web="bad", docs="v2")
+        assert list_code() == expected
+        assert "of web: the forge is down" in repo.show_source()["reason"]
+    repo.cluster.wait(MAX_RETRY_DELAY_S)
+    assert repo.show_source()["applied"] == repo.live
+    assert list_code() == expected
+
+
+def test_revert_ends_a_hold_once_its_files_can_be_listed(repo: Monorepo) -> None:
+    repo.run("mill git set prod --poll 1m")
+    images = repo.list_images("web")
+    repo.commit(web="bad")
+    repo.run("mill git rollback prod --yes")
+    with fail_listings():
+        repo.commit(web="v1", docs="v2")
+    repo.cluster.wait(MAX_RETRY_DELAY_S)
+    assert repo.show_source()["status"] == "synced"
+    assert repo.list_images("web") == images
+
+
+@pytest.mark.parametrize(
+    ("rollback", "command"),
+    [
+        ("rollback web", "deploy web.mill"),
+        ("rollback web", "git sync prod --discard-hotfix"),
+        ("git rollback prod", "deploy web.mill"),
+        ("git rollback prod", "git release prod"),
+    ],
+)
+def test_fix_can_replace_a_rollback_while_files_cannot_be_listed(
+    repo: Monorepo, rollback: str, command: str
+) -> None:
+    repo.commit(web="bad")
+    repo.run(f"mill {rollback} --yes")
+    with fail_listings():
+        repo.commit(web="fixed")
+        with contextlib.chdir(repo.checkout / "shop"):
+            result = repo.admin.run(f"mill {command}", lambda: "y\n")
+        assert result.code == 0, result.text
+        repo.settle()
+        assert repo.list_images("web")[0].endswith("-fixed")
 
 
 @pytest.mark.parametrize("doubt", ["", "older node", "lost image", "older client"])

@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from reconciler.errors import Unavailable
 from reconciler.executor.leader.admission.unchanged_builds import ContextComparer
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm.image_build_inputs import hash_build_settings
@@ -99,14 +100,25 @@ async def find_kept_changes(
 async def _is_unchanged(
     spec: Workload, committed: WorkloadVersion, comparer: ContextComparer, *, is_live_commit: bool
 ) -> bool:
-    """Return True if a commit has the files and settings of a workload's last committed version."""
+    """Return True if a commit has the files and settings of a workload's last committed version.
+
+    Raises Unavailable if its files cannot be listed now. A build would undo the manual change.
+    """
     build = committed.spec.build if committed.spec else None
     if not (committed.digest and build and spec.build and has_settings_of(spec, committed.spec)):
         return False
     # The live commit has already kept this manual change, so no build record is needed.
     if is_live_commit and hash_build_settings(build) == hash_build_settings(spec.build):
         return True
-    return await comparer.has_files_of(spec, committed)
+    if await comparer.has_files_of(spec, committed):
+        return True
+    if outage := comparer.outages.get(spec.build.content):
+        raise Unavailable(
+            "cannot tell whether the commit undoes a hotfix, rollback or scaling "
+            f"of {spec.name}: {outage}",
+            hint="check that the repository can be read",
+        )
+    return False
 
 
 def _has_running_settings(spec: Workload, state: State) -> bool:

@@ -14,9 +14,8 @@ from typing import NamedTuple, TypeVar
 import structlog
 from msgspec.structs import replace
 
-from reconciler.errors import MillError
+from reconciler.errors import MillError, Unavailable
 from reconciler.executor.checkout_listings import MARKERS_SUFFIX, unpack_listing
-from reconciler.executor.leader.admission.hotfix_commits import require_repositories
 from reconciler.executor.leader.admission.stage_types import AdmissionDependencies
 from reconciler.executor.requests import DeployRequest
 from reconciler.executor.storage.image_and_repository_replication import live_replica_nodes
@@ -49,7 +48,10 @@ class _Candidate(NamedTuple):
 
 
 class ContextComparer:
-    """Compares a request's build contexts with earlier builds, and lists each at most once."""
+    """Compares a request's build contexts with earlier builds, and lists each at most once.
+
+    `outages` maps each context that could not be listed for a temporary reason to that reason.
+    """
 
     def __init__(
         self, state: State, request: DeployRequest, dependencies: AdmissionDependencies
@@ -58,6 +60,7 @@ class ContextComparer:
         self._request = request
         self._dependencies = dependencies
         self._files: dict[str, dict[str, tuple[int, str]]] = {}
+        self.outages: dict[str, str] = {}
 
     async def has_files_of(self, spec: Workload, version: WorkloadVersion) -> bool:
         """Return True if a workload's build would read the same as the build of `version`."""
@@ -75,9 +78,16 @@ class ContextComparer:
     ) -> dict[str, WorkloadVersion]:
         """Map each workload to its first candidate whose files are unchanged in a context."""
         if content not in self._files:
-            self._files[content] = await _list_files(
-                content, self._state, self._request, self._dependencies
-            )
+            try:
+                self._files[content] = await _list_files(
+                    content, self._state, self._request, self._dependencies
+                )
+            except MillError as error:
+                source = self._request.origin.source
+                log.info("build_context_not_listed", source=source, reason=error.what)
+                self._files[content] = {}
+                if isinstance(error, Unavailable):
+                    self.outages[content] = error.what
         files = self._files[content]
         return await asyncio.to_thread(_match_candidates, candidates, files) if files else {}
 
@@ -200,7 +210,10 @@ def _list_related_versions(
 async def _list_files(
     content: str, state: State, request: DeployRequest, dependencies: AdmissionDependencies
 ) -> dict[str, tuple[int, str]]:
-    """Return the files and markers of a build context, or nothing if they are unknown."""
+    """Return the files and markers of a build context, or nothing if they are unknown.
+
+    Raises MillError if the repository cannot be read.
+    """
     origin = request.origin
     if origin.kind != "git":
         files = request.listings.get(content)
@@ -209,15 +222,11 @@ async def _list_files(
             return {}
         return unpack_listing(files).files | unpack_listing(markers).files
     source = state.sources.get(origin.source)
-    if source is None or not origin.commit:
+    if source is None or not origin.commit or dependencies.repositories is None or state.drill:
         return {}
-    try:
-        entries = await require_repositories(dependencies, state).list_files(
-            source, origin.commit, dict(source.variables), content, with_markers=True
-        )
-    except MillError as error:
-        log.info("build_context_not_listed", source=source.name, reason=error.what)
-        return {}
+    entries = await dependencies.repositories.list_files(
+        source, origin.commit, dict(source.variables), content, with_markers=True
+    )
     return {path: (mode, blob) for path, mode, blob in entries}
 
 
