@@ -167,6 +167,8 @@ class NodeProcess:
     """One run of a node's process."""
 
     def __init__(self, cluster: StoryCluster, peer: PeerConfig) -> None:
+        self.hung_edge_index = 0
+        """If set, the node's Envoy confirms no later routes."""
         self.cluster, self.peer = cluster, peer
         self.runtime = cluster.runtimes[peer.name]
         self.node: Any = NodeServer(cluster.create_config(peer))
@@ -269,7 +271,7 @@ class NodeProcess:
         return Heartbeat(
             rescues=self.runtime.rescues,
             at_ms=self.node.clock.wall_ms(),
-            edge_index=self.node.ledger.state.index,
+            edge_index=self.hung_edge_index or self.node.ledger.state.index,
             space=VolumeSpaceReport(folder="volumes", free_bytes=10**12, used=used),
         )
 

@@ -352,6 +352,8 @@ class AgentPool:
         self.service_traffic: dict[str, ServiceTraffic] = {}
         self.http_failed_ms: dict[str, int] = {}
         """The newest results of `HttpErrorRecorder`, for the alarm rules."""
+        self.blocking_deploys: set[str] = set()
+        """The running deploys for which another deploy has had to wait."""
         self._next_report_by_key: WeakValueDictionary[str, asyncio.Event] = WeakValueDictionary()
 
     def __getitem__(self, node: str) -> AgentConnection:

@@ -9,6 +9,7 @@ import pytest
 from reconciler.executor.leader.lifecycle.stop_old_allocs import OldAllocShutdownController
 from reconciler.executor.leader.nodes.lag_monitor import NodeLagMonitor
 from reconciler.executor.rpc.messages import AllocReport, Heartbeat
+from reconciler.fsm.state_records import DeployFailure, PendingRevert
 from reconciler.fsm.stop_verdict import StopVerdict
 from reconciler.util.aligned_timers import TICK_S
 from tests.executor.leader.reported_release import ReportedRelease
@@ -44,6 +45,7 @@ def test_longer_live_timeout_applies_unless_a_singleton_was_replaced(edits, time
 REPLACED = STOPPING | {"standby.routed": True, "standby.address": "10.0.1.9"}
 BUSY = {"node-2.agent.heartbeat": Heartbeat(at_ms=0, busy=("10.0.1.9",))}
 NEVER = 999
+PENDING_REVERT = PendingRevert(DeployFailure(reason="web crashed"), since_ms=0)
 
 
 @pytest.mark.parametrize(
@@ -55,6 +57,13 @@ NEVER = 999
         (BUSY, 15, 24),  # 10 s after the last pass that saw the old route
         (BUSY, 25, 30),
         ({}, NEVER, 30),
+        (RUNNING, NEVER, 30),
+        (RUNNING | {"deploy.outcome": "rolling_back"}, NEVER, 10),
+        (RUNNING | {"deploy.reverts": "d-1"}, NEVER, 10),
+        (RUNNING | {"deploy.pending_revert": PENDING_REVERT}, NEVER, 10),
+        (RUNNING | {"origin.kind": "rollback"}, NEVER, 10),
+        (RUNNING | {"origin.kind": "rollback", "deploy.committed": True}, NEVER, 30),
+        (RUNNING | {"deploy.outcome": "rolling_back", "deploy.changes": ()}, NEVER, 30),
         ({"standby.routed": False}, NEVER, 0),
         ({"node-2.agent.is_ingress_stale": True}, NEVER, 10),
         ({"node-2.agent.connected": False, "node-2.agent.is_expected": True}, NEVER, 10),

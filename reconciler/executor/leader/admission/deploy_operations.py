@@ -424,6 +424,9 @@ class DeployOperations(msgspec.Struct, frozen=True):
                     if isinstance(blocker, ConflictingDeployRunningError)
                     else running_ids
                 )
+                if not is_preemptible and (agents := self.agents()):
+                    is_capacity = isinstance(blocker, InsufficientCapacityError)
+                    agents.blocking_deploys.update(running_ids if is_capacity else [waiting.deploy])
                 if (
                     not is_preemptible
                     and not isinstance(blocker, EarlierDeployQueuedError)

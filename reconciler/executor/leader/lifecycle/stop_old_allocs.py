@@ -114,6 +114,7 @@ class OldAllocShutdownController(msgspec.Struct):
             holder.id: self._drains.get(holder.id) or _start_drain(state, holder, now)
             for holder in stopping
         }
+        self.agents.blocking_deploys &= {deploy.id for deploy in state.running_deploys()}
         if stopping:
             await self._retire(sorted(stopping, key=lambda holder: holder.id))
         for agent in self.agents.all_connections():
@@ -147,7 +148,9 @@ class OldAllocShutdownController(msgspec.Struct):
             with contain("allocation", holder.id):
                 drain = self._drains[holder.id]
                 was_routed = isinstance(holder, Allocation) and holder.routed
-                if (
+                if self._is_stop_urgent(state, holder.service):
+                    drain.deadline = drain.started_at + drain.timeout_s
+                elif (
                     was_routed
                     and awaited_index < drain.index
                     and _has_serving_replica(state, holder.service)
@@ -181,6 +184,20 @@ class OldAllocShutdownController(msgspec.Struct):
         for first in range(0, len(removed), MAX_CONCURRENT_PROPOSALS):
             batch = removed[first : first + MAX_CONCURRENT_PROPOSALS]
             await asyncio.gather(*starmap(self._record_removal, batch))
+
+    def _is_stop_urgent(self, state: State, service: str) -> bool:
+        """Return True if a rollback or another deploy may need the lock or the capacity of a
+        service's stopping containers. A slow edge must not keep a bad version on all other nodes.
+        """
+        return any(
+            deploy.find_service_change(service)
+            for deploy in state.running_deploys()
+            if deploy.id in self.agents.blocking_deploys
+            or deploy.outcome == "rolling_back"
+            or deploy.pending_revert
+            or deploy.reverts
+            or (deploy.origin.kind == "rollback" and not deploy.committed)
+        )
 
     async def _warn_deploy_of_kill(self, holder: AllocOrRun, agent: AgentConnection) -> None:
         """Warn a service's running deploy, once, if a container outlasted its stop timeout."""
