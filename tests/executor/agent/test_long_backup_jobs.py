@@ -91,11 +91,16 @@ async def test_slow_load_shows_its_total_and_ends_on_a_cancel(node: BackupTestNo
 
 
 def test_total_of_a_backup_of_files_is_read_from_restics_status(node: BackupTestNode) -> None:
-    (node.volumes / "file").write_bytes(os.urandom(3_000_000))
-    options = ("--no-cache", "--json", "--limit-upload=2000", "-r", f"{node.store}/volumes/db")
+    """The file is large but sparse, because restic reports no read that ends within one frame."""
+    size_bytes = 900_000_000
+    with (node.volumes / "file").open("wb") as file:
+        file.truncate(size_bytes)
+    options = ("--no-cache", "--json", "-r", f"{node.store}/volumes/db")
     env = os.environ | {"RESTIC_PASSWORD": PASSWORD_TEXT, "RESTIC_PROGRESS_FPS": "20"}
     activity = ResticActivity([], "read", writes_files=False)
-    activity.read_backup_status(
-        subprocess.check_output(["restic", "backup", *options, node.volumes], env=env)
-    )
-    assert 0 < activity.transferred_bytes <= activity.total_bytes == 3_000_000
+    command = ["restic", "backup", *options, node.volumes]
+    with subprocess.Popen(command, env=env, stdout=subprocess.PIPE) as restic:
+        while not activity.transferred_bytes and (line := restic.stdout.readline()):
+            activity.read_backup_status(line)
+        restic.kill()
+    assert 0 < activity.transferred_bytes <= activity.total_bytes == size_bytes
