@@ -60,7 +60,7 @@ def write(machines: LabCluster, paths: str) -> None:
 
 def add_second_node(machines: LabCluster) -> None:
     machines.join(2)
-    machines.wait_until(lambda: "disk" in machines.nodes(2)["node-2"])
+    machines.wait_until(lambda: "disk" in machines.nodes(2).get("node-2", {}))
 
 
 def leave(machines: LabCluster, *options: str) -> list[str]:
@@ -152,7 +152,7 @@ def test_leave_names_its_effects_and_its_rescues_return_with_the_machine(
     assert "node-2" in machines.mill(0, "nodes")
 
     machines.join(1, via=2)
-    machines.wait_until(lambda: len(machines.get_json(2, "volumes")["left"]) == 2)
+    machines.wait_until(lambda: len(machines.get_json(2, "volumes").get("left", ())) == 2)
     assert "rescues, written outside" in machines.mill(2, "volume", "list")
     machines.deploy_successfully(2, SHOP % 'volume "files" { path = "/files"; size = "10M" }')
     machines.mill(2, "volume", "keep", "shop")

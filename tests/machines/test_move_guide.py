@@ -214,7 +214,7 @@ def join_and_leave(reader: Reader, customer: Customer) -> str:
     machines.initialized.add(2)
     reader.run(f"{join} --name node-2 --data {machines.data_dir(2)}", 2)
     machines.start_agent(2)
-    machines.wait_until(lambda: machines.nodes()["node-2"]["status"] == "ready")
+    machines.wait_until(lambda: machines.nodes().get("node-2", {}).get("status") == "ready")
     customer.dns = 2
     return reader.run_next_step(1, f"--data {machines.data_dir(1)}")
 
