@@ -5,6 +5,8 @@ from __future__ import annotations
 from datetime import datetime
 from pathlib import Path
 
+import msgspec
+
 from reconciler.executor.storage.git_repository_store import RepositoryStore
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import GitRef, HostedRepository, ReleaseGates
@@ -61,3 +63,12 @@ async def replicate_into_store(
         )
         await store.sync_refs(repository)
     return repository
+
+
+async def sync_branches(
+    store: RepositoryStore, repository: HostedRepository, branches: dict[str, str]
+) -> None:
+    """Make `branches`, which maps names to commits, the only refs of a stored repository."""
+    refs = tuple(GitRef(f"refs/heads/{name}", commit) for name, commit in branches.items())
+    async with store.open_locked(repository):
+        await store.sync_refs(msgspec.structs.replace(repository, refs=refs))

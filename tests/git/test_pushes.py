@@ -168,6 +168,24 @@ async def test_push_replicates_to_another_node_if_replica_node_died(
     assert cluster.state.repositories["app"].nodes == ("node-1", "node-3")
 
 
+async def test_push_is_deployed_although_killed_git_left_locks_on_every_node(
+    cluster: PushCluster, app: UserClone
+) -> None:
+    repository = await cluster.add_hosted_source("app")
+    await app.commit(web="ok")
+    await app.git("push", cluster.url("app"), "main")
+    for host in cluster.hosts.values():
+        await host.repositories.ensure_up_to_date("app")
+        for name in ("HEAD.lock", "refs/heads/main.lock"):
+            (host.repositories.store.git_dir(repository) / name).touch()
+    commit = await app.commit(web="ok\n")
+    code, output = await app.git("push", cluster.url("app", 2), "main")
+    assert code == 0, output
+    await cluster.wait_until(lambda state: state.sources["app"].applied == commit)
+    for node in range(3):
+        assert commit in (await app.git("ls-remote", cluster.url("app", node), "main"))[1]
+
+
 async def test_replica_on_down_node_is_replaced(cluster: PushCluster, app: UserClone) -> None:
     await cluster.add_hosted_source("app")
     await app.commit(web="ok")

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
+import sys
 from pathlib import Path
 
 import pytest
 
-from reconciler.errors import MillError, NotFound
+from reconciler.errors import MillError, NotFound, Unavailable
 from reconciler.executor.storage import git_repository_store as stores
 from reconciler.executor.storage.disk_space_guard import DiskSpaceGuard
 from reconciler.executor.storage.git_repository_store import (
@@ -18,7 +20,8 @@ from reconciler.executor.storage.git_repository_store import (
 from reconciler.fsm.state_records import HostedRepository
 from tests.git.git_fixtures import GitWorkTree as WorkTree
 from tests.git.git_fixtures import git
-from tests.git.helpers import replicate_into_store
+from tests.git.helpers import replicate_into_store, sync_branches
+from tests.support.wait import wait_until
 
 
 @pytest.fixture
@@ -101,3 +104,86 @@ async def test_missing_git_program_is_reported_with_hint(
         async with store.open_locked(HostedRepository(name="app", created_index=1, head="main")):
             pass
     assert raised.value.hint == "apt install git"
+
+
+def run_while_refs_are_locked(git_dir: Path, script: str) -> None:
+    """Have git run a script once, while it holds the locks of the refs that it is changing."""
+    hook = git_dir / "hooks" / "reference-transaction"
+    hook.parent.mkdir(exist_ok=True)
+    hook.write_text(f'#!/bin/sh\nrm "$0"\n{script}\n')
+    hook.chmod(0o755)
+
+
+def read_branches(git_dir: Path) -> dict[str, str]:
+    listing = git(git_dir, "branch", "--format=%(refname:short) %(objectname)")
+    return dict(line.split() for line in listing.splitlines())
+
+
+@pytest.mark.parametrize("is_restarted", [False, True], ids=["same-agent", "restarted-agent"])
+@pytest.mark.parametrize(
+    ("interrupted", "final"),
+    [(["main"], ["main"]), ([], []), (["main", "fix/a"], ["main", "fix"])],
+    ids=["update", "deletion", "lock-in-the-place-of-a-branch"],
+)
+async def test_refs_are_updated_after_git_was_killed_with_its_locks(
+    store: RepositoryStore,
+    tmp_path: Path,
+    interrupted: list[str],
+    final: list[str],
+    is_restarted: bool,
+) -> None:
+    work_tree = WorkTree(tmp_path / "made")
+    first = work_tree.commit({"web.mill": "one"})
+    work_tree.commit({"web.mill": "two"})
+    repository = await replicate_into_store(store, work_tree)
+    git_dir = store.git_dir(repository)
+    run_while_refs_are_locked(git_dir, "kill -KILL $PPID")
+    with pytest.raises(GitCommandError):
+        await sync_branches(store, repository, dict.fromkeys(interrupted, first))
+    assert list(git_dir.rglob("*.lock"))
+    if is_restarted:
+        store = RepositoryStore(store.base_dir, store.disk_guard)
+    await sync_branches(store, repository, dict.fromkeys(final, first))
+    assert read_branches(git_dir) == dict.fromkeys(final, first)
+    assert not list(git_dir.rglob("*.lock"))
+
+
+ORPHANING_AGENT = """
+import asyncio, sys
+from pathlib import Path
+from reconciler.executor.storage.disk_space_guard import DiskSpaceGuard
+from tests.git.helpers import HostedRepository, RepositoryStore, sync_branches
+store = RepositoryStore(Path(sys.argv[1]), DiskSpaceGuard("node-1", Path(sys.argv[1])))
+repository = HostedRepository(name="app", created_index=1, head="main")
+asyncio.run(sync_branches(store, repository, {"main": sys.argv[2]}))
+"""
+
+
+@pytest.mark.slow
+async def test_git_that_outlives_its_agent_keeps_its_locks_until_it_exits(
+    store: RepositoryStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    work_tree = WorkTree(tmp_path / "made")
+    first, second, _ = (work_tree.commit({"web.mill": text}) for text in ("one", "two", "three"))
+    repository = await replicate_into_store(store, work_tree)
+    git_dir = store.git_dir(repository)
+    started, resume = tmp_path / "started", tmp_path / "resume"
+    os.mkfifo(resume)
+    run_while_refs_are_locked(git_dir, f"exec 9<{resume}; touch {started}; cat <&9")
+    with resume.open("r+b", buffering=0):
+        agent = await asyncio.create_subprocess_exec(
+            sys.executable, "-c", ORPHANING_AGENT, store.base_dir, first
+        )
+        try:
+            await wait_until(started.exists)
+        finally:
+            agent.kill()
+            await agent.wait()
+        restarted = RepositoryStore(store.base_dir, store.disk_guard)
+        with monkeypatch.context() as patch:
+            patch.setattr(stores, "REF_LOCK_TIMEOUT_S", 0.1)
+            with pytest.raises(Unavailable, match="an earlier git process is still running"):
+                await sync_branches(restarted, repository, {"main": second})
+        assert (git_dir / "refs/heads/main.lock").exists()
+    await sync_branches(restarted, repository, {"main": second})
+    assert read_branches(git_dir) == {"main": second}

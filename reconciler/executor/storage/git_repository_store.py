@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import fcntl
 import os
 import shutil
 import signal
@@ -38,6 +39,9 @@ MIN_REPOSITORY_AGE_S = 3_600.0
 """Younger repositories are never removed, because one restored from a backup exists before the log
 lists it.
 """
+REF_LOCK_TIMEOUT_S = 10.0
+"""How long a ref update waits for an interrupted one, which needs only a few disk syncs to end."""
+REF_LOCK_POLL_INTERVAL_S = 0.02
 PROC_RECEIVE_SCRIPT = """\
 #!/bin/sh
 # Whoever started git receive-pack speaks for this hook, over the pipes that it left open.
@@ -136,21 +140,25 @@ class RepositoryStore(msgspec.Struct):
         """
         git_dir = self.git_dir(repository)
         applied = self._applied_records.pop(git_dir, None)
-        current = (
-            {ref.name: ref.at for ref in applied.refs}
-            if applied
-            else await self._read_refs(repository)
-        )
-        desired = {ref.name: ref.at for ref in repository.refs}
-        deletions = [f"delete {name}\n" for name in current.keys() - desired.keys()]
-        updates = [
-            f"update {name} {oid}\n" for name, oid in desired.items() if current.get(name) != oid
-        ]
-        for commands in (deletions, updates):  # branch `a` must be deleted before `a/b` can exist
-            if commands:
-                await run_git(
-                    git_dir, "update-ref", "--stdin", stdin="".join(sorted(commands)).encode()
-                )
+        async with _exclude_other_ref_writers(git_dir) as lock_fd:
+            _remove_ref_locks(git_dir)  # not in a thread, which could outlast a cancellation
+            current = (
+                {ref.name: ref.at for ref in applied.refs}
+                if applied
+                else await self._read_refs(repository)
+            )
+            desired = {ref.name: ref.at for ref in repository.refs}
+            deletions = [f"delete {name}\n" for name in current.keys() - desired.keys()]
+            updates = [
+                f"update {name} {oid}\n"
+                for name, oid in desired.items()
+                if current.get(name) != oid
+            ]
+            # Branch `a` must be deleted before `a/b` can exist.
+            for commands in (deletions, updates):
+                if commands:
+                    stdin = "".join(sorted(commands)).encode()
+                    await run_git(git_dir, "update-ref", "--stdin", stdin=stdin, fds=[lock_fd])
         self._applied_records[git_dir] = repository
 
     async def find_missing_objects(
@@ -290,6 +298,42 @@ class RepositoryStore(msgspec.Struct):
         git_dir.mkdir(exist_ok=True)
 
 
+@contextlib.asynccontextmanager
+async def _exclude_other_ref_writers(git_dir: Path) -> AsyncIterator[int]:
+    """Wait until no git process is changing a repository's refs, and yield a locked file
+    descriptor, which the next such process must inherit.
+
+    git can outlive a cancelled task or the agent. The kernel releases this lock when git exits, so
+    any ref lock file that exists then is stale. Raises `Unavailable` after REF_LOCK_TIMEOUT_S.
+    """
+    lock_fd = os.open(git_dir, os.O_RDONLY)
+    deadline = time.monotonic() + REF_LOCK_TIMEOUT_S
+    try:
+        while True:
+            with contextlib.suppress(BlockingIOError):
+                fcntl.flock(lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                break
+            if time.monotonic() > deadline:
+                raise Unavailable(
+                    f"cannot update the refs in {git_dir}: an earlier git process is still running",
+                    hint="try again; if the error remains, check the node's disk",
+                )
+            await asyncio.sleep(REF_LOCK_POLL_INTERVAL_S)
+        yield lock_fd
+    finally:
+        os.close(lock_fd)
+
+
+def _remove_ref_locks(git_dir: Path) -> None:
+    """Remove the lock files of an interrupted ref update, which would block every later update.
+
+    git leaves them after SIGKILL or a power cut, and sometimes after SIGTERM. No ref's name can end
+    in `.lock` (git-check-ref-format(1)).
+    """
+    for lock_file in [*git_dir.glob("*.lock"), *git_dir.glob("refs/**/*.lock")]:
+        lock_file.unlink()
+
+
 # Running the system's git in a clean environment. The process ends with its caller.
 
 
@@ -360,11 +404,13 @@ async def spawn_git(
         await asyncio.shield(_terminate(process))
 
 
-async def run_git(git_dir: Path, *args: str, stdin: bytes = b"", check: bool = True) -> bytes:
+async def run_git(
+    git_dir: Path, *args: str, stdin: bytes = b"", check: bool = True, fds: Sequence[int] = ()
+) -> bytes:
     """Run git and return its stdout. Raises `GitCommandError` on a non-zero exit code, unless
     `check` is False.
     """
-    async with spawn_git(git_dir, *args, stderr=asyncio.subprocess.PIPE) as process:
+    async with spawn_git(git_dir, *args, fds=fds, stderr=asyncio.subprocess.PIPE) as process:
         stdout, stderr = await process.communicate(stdin)
         if process.returncode and check:
             raise git_error_from_stderr(stderr, args[0])
