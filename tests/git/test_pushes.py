@@ -14,6 +14,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
+from dulwich.objects import Blob
 
 from reconciler.api.server.handlers.git_http import MAX_FETCH_REQUEST_BYTES
 from reconciler.executor.storage import git_repository_store as hook
@@ -26,6 +27,7 @@ from reconciler.fsm.state_records import (
     SourceDeployHold,
 )
 from reconciler.git.reader.reader_fork_server import GitForkServer
+from reconciler.git.repository_url import parse_location
 from reconciler.git.sources.preview_decisions import make_commit_preview_command
 from tests.api.cluster import TOKENS
 from tests.git.git_fixtures import GitWorkTree
@@ -184,6 +186,27 @@ async def test_push_is_deployed_although_killed_git_left_locks_on_every_node(
     await cluster.wait_until(lambda state: state.sources["app"].applied == commit)
     for node in range(3):
         assert commit in (await app.git("ls-remote", cluster.url("app", node), "main"))[1]
+
+
+async def test_image_update_is_committed_although_a_killed_writer_left_a_lock(
+    cluster: PushCluster, app: UserClone
+) -> None:
+    repository = await cluster.add_hosted_source("app")
+    head = await app.commit(web="ok", worker="ok")
+    await app.git("push", cluster.url("app"), "main")
+    leader = cluster.hosts["node-1"]
+    git_dir = leader.repositories.store.git_dir(repository)
+    blob = Blob.from_string(b"newer").id.decode()
+    lock = git_dir / "objects" / blob[:2] / f"{blob[2:]}.lock"
+    lock.parent.mkdir()
+    lock.touch()
+    edits = {"web.mill": b"newer", "worker.mill": b"newer"}
+    await leader.poller.write_commit(parse_location("mill://app"), "main", head, edits, "web\n")
+    await app.git("pull", cluster.url("app", 2), "main")
+    assert {name: (app.directory / name).read_bytes() for name in edits} == edits
+    for pack in git_dir.glob("objects/pack/*.pack"):
+        code, output = await app.git("-C", str(git_dir), "verify-pack", str(pack))
+        assert code == 0, output
 
 
 async def test_replica_on_down_node_is_replaced(cluster: PushCluster, app: UserClone) -> None:

@@ -351,12 +351,16 @@ def _commit_locally(repo: Repo, target: WriteCommit, old: ObjectID) -> BranchHea
         os.setegid(owner.st_gid)
         os.seteuid(owner.st_uid)
     new_objects = _build_commit_objects(repo.object_store.__getitem__, old, target)
-    for git_object in new_objects:
-        repo.object_store.add_object(git_object)
-    if target.branch and not repo.refs.set_if_equals(
-        full_ref_name(target), old, new_objects[-1].id
-    ):
-        raise BranchMovedError
+    if target.branch:
+        for git_object in new_objects:
+            repo.object_store.add_object(git_object)
+        if not repo.refs.set_if_equals(full_ref_name(target), old, new_objects[-1].id):
+            raise BranchMovedError
+    else:
+        # The Raft log will reference this commit, so it must survive a power cut, like a push.
+        # A loose object could also be blocked by the lock file of a reader that was killed.
+        repo.object_store.fsync_object_files = True
+        repo.object_store.add_objects([(item, None) for item in dict.fromkeys(new_objects)])
     return BranchHead(new_objects[-1].id.decode())
 
 

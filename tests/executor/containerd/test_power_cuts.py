@@ -11,10 +11,13 @@ from reconciler.executor.containerd.client import ContainerdClient
 from reconciler.executor.containerd.layer_repair import repair_images
 from reconciler.executor.storage.disk_space_guard import DiskSpaceGuard
 from reconciler.executor.storage.git_repository_store import RepositoryStore
+from reconciler.git.reader.reader_fork_server import GitForkServer
+from reconciler.git.repository_url import parse_location
 from tests.executor.containerd.conftest import ignore_progress
 from tests.executor.image_cluster import ImageCluster, push_as_docker
 from tests.git.git_fixtures import GitWorkTree, git
 from tests.git.helpers import replicate_into_store
+from tests.git.push_cluster import PushCluster, init_clone
 from tests.images.build import LayerFile, build_image, build_layer, push_image
 
 pytestmark = [pytest.mark.containers, pytest.mark.slow]
@@ -126,3 +129,26 @@ async def test_repair_rewrites_only_damaged_files(disk, own_client, registry):
     assert paths["base.txt"].stat().st_mtime_ns == before["base.txt"].st_mtime_ns
     assert paths["app.txt"].stat().st_ctime_ns == before["app.txt"].st_ctime_ns
     assert await pull.list_snapshots(own_client) == snapshots
+
+
+async def test_image_update_in_a_hosted_repository_survives_a_power_cut(disk, tmp_path):
+    app = await init_clone(tmp_path / "app")
+    head = await app.commit(web="ok")
+    async with contextlib.AsyncExitStack() as stack:
+        fork_server = GitForkServer()
+        stack.push_async_callback(fork_server.close)
+        cluster = await stack.enter_async_context(
+            PushCluster(disk / "nodes", 1, fork_server).serving()
+        )
+        repository = await cluster.add_hosted_source("app")
+        code, output = await app.git("push", cluster.url("app"), "main")
+        assert code == 0, output
+        host = cluster.hosts["node-1"]
+        await host.poller.write_commit(
+            parse_location("mill://app"), "main", head, {"web.mill": b"newer"}, "web\n"
+        )
+        (recorded,) = cluster.state.repositories["app"].refs
+        with after_power_cut(disk) as copy:
+            git_dir = copy / host.repositories.store.git_dir(repository).relative_to(disk)
+            git(git_dir, "fsck", "--strict")
+            assert git(git_dir, "show", f"{recorded.at}:web.mill") == "newer"
