@@ -64,6 +64,10 @@ LOG_MESSAGES = {
     "git_reader_died": (
         "the process that reads a git repository ended, probably at its memory or CPU time limit"
     ),
+    "git_ref_not_stored": (
+        "git cannot store a ref of a hosted repository, so its objects are kept below "
+        "refs/invalid/; push the branch again"
+    ),
     "heal_waits": "cannot complete the check for failed allocations and nodes; retrying",
     "image_not_stored": "cannot copy an image to the backup store",
     "image_update_broke": "unexpected error while checking a source for newer image tags",

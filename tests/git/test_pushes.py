@@ -22,6 +22,7 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import (
     DeployTrigger,
     PreviewSettings,
+    RefUpdate,
     ReleaseGates,
     Source,
     SourceDeployHold,
@@ -372,6 +373,69 @@ async def test_branches_and_tags_can_be_pushed_and_other_refs_are_rejected(
             "refs/tags/v1",
             "refs/tags/v1^{}",
         ]
+
+
+@pytest.mark.parametrize(
+    ("refspec", "reason"),
+    [
+        ("v1:refs/heads/main", "v1^{}"),
+        ("v1:refs/heads/other", "v1^{}"),
+        ("main^{tree}:refs/heads/other", "must point to a commit"),
+        ("main:" + "x" * 251, "250 bytes"),
+        ("v1:refs/tags/" + "é" * 126, "250 bytes"),
+    ],
+    ids=["tag-as-deployed-branch", "tag-as-branch", "tree-as-branch", "long-branch", "long-tag"],
+)
+async def test_ref_that_git_cannot_store_is_rejected_and_blocks_no_later_push(
+    cluster: PushCluster, app: UserClone, refspec: str, reason: str
+) -> None:
+    await cluster.add_hosted_source("app")
+    await app.commit(web="ok")
+    url = cluster.url("app")
+    await app.git("push", url, "main")
+    await app.commit(web="ok\n")
+    await app.git("tag", "-a", "v1", "-m", "the first")
+    rejected_code, rejection = await app.git("push", url, refspec)
+    longest = "x" * 250
+    code, output = await app.git(
+        "push", url, "v1^{}:main", f"main:{longest}", "main^{tree}:refs/tags/tree"
+    )
+    assert code == 0, output
+    assert longest in (await app.git("ls-remote", url))[1]
+    assert rejected_code
+    assert reason in rejection
+
+
+@pytest.mark.stored_data
+async def test_push_repairs_a_repository_with_recorded_refs_that_git_cannot_store(
+    cluster: PushCluster, app: UserClone
+) -> None:
+    repository = await cluster.add_hosted_source("app")
+    first = await app.commit(web="ok")
+    await app.git("tag", "-a", "v1", "-m", "the first")
+    await app.git("push", cluster.url("app"), "main", "v1")
+    tag = (await app.git("rev-parse", "v1"))[1].strip()
+    await cluster.nodes[0].ledger.propose_command(  # as 0.18.0 records such pushes
+        c.RecordGitRefUpdates(
+            repository="app",
+            made=repository.created_index,
+            moves=(
+                RefUpdate("refs/heads/main", first, tag),
+                RefUpdate("refs/tags/v1", tag, ""),
+                RefUpdate("refs/heads/" + "x" * 251, "", first),
+            ),
+            nodes=cluster.state.repositories["app"].nodes,
+        )
+    )
+    listing = (await app.git("ls-remote", cluster.url("app")))[1]
+    assert {line.split()[0] for line in listing.splitlines()} == {first, tag}  # so none is pruned
+    assert live_service_images(cluster.state).keys() == {"web"}
+    commit = await app.commit(web="ok\n")
+    code, output = await app.git("push", cluster.url("app", 2), "main")
+    assert code == 0, output
+    assert cluster.state.sources["app"].applied == commit
+    for node in range(3):
+        assert commit in (await app.git("ls-remote", cluster.url("app", node), "main"))[1]
 
 
 async def test_push_stops_following_its_deploy_when_its_token_is_revoked(

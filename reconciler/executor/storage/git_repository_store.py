@@ -18,13 +18,16 @@ from contextlib import aclosing
 from pathlib import Path
 
 import msgspec
+import structlog
 
-from reconciler.errors import MillError, NotFound, Unavailable
+from reconciler.errors import MillError, NotFound, Unavailable, Unprocessable
 from reconciler.executor.storage.disk_space_guard import DiskSpaceGuard
-from reconciler.fsm.state_records import HostedRepository, RefUpdate
+from reconciler.fsm.state_records import BRANCH_REF_PREFIX, HostedRepository, RefUpdate
 from reconciler.util.disposable_processes import start_disposable_process
 from reconciler.util.files import sync_directory
 from reconciler.util.linux_syscalls import syncfs
+
+log = structlog.get_logger()
 
 PACK_CHUNK_BYTES = 256 << 10
 MAX_PACK_BYTES = 2 << 30
@@ -39,6 +42,8 @@ MIN_REPOSITORY_AGE_S = 3_600.0
 """Younger repositories are never removed, because one restored from a backup exists before the log
 lists it.
 """
+MAX_REF_FILE_NAME_BYTES = 250
+"""A file name has at most 255 bytes, and git appends `.lock` to that of a ref."""
 REF_LOCK_TIMEOUT_S = 10.0
 """How long a ref update waits for an interrupted one, which needs only a few disk syncs to end."""
 REF_LOCK_POLL_INTERVAL_S = 0.02
@@ -136,7 +141,7 @@ class RepositoryStore(msgspec.Struct):
     async def sync_refs(self, repository: HostedRepository) -> None:
         """Set the local git repository's refs to those recorded in the cluster's state.
 
-        All their objects must be stored already.
+        All their objects must be stored already. A ref that git cannot store gets another name.
         """
         git_dir = self.git_dir(repository)
         applied = self._applied_records.pop(git_dir, None)
@@ -148,18 +153,42 @@ class RepositoryStore(msgspec.Struct):
                 else await self._read_refs(repository)
             )
             desired = {ref.name: ref.at for ref in repository.refs}
-            deletions = [f"delete {name}\n" for name in current.keys() - desired.keys()]
-            updates = [
-                f"update {name} {oid}\n"
-                for name, oid in desired.items()
-                if current.get(name) != oid
-            ]
-            # Branch `a` must be deleted before `a/b` can exist.
-            for commands in (deletions, updates):
-                if commands:
-                    stdin = "".join(sorted(commands)).encode()
-                    await run_git(git_dir, "update-ref", "--stdin", stdin=stdin, fds=[lock_fd])
+            try:
+                await _write_refs(git_dir, lock_fd, current, desired)
+            except GitCommandError:
+                # Versions before 0.19.0 recorded such refs. They must not block the others.
+                for name in await self.find_unstorable_refs(repository, desired):
+                    log.warning("git_ref_not_stored", repository=repository.name, ref=name)
+                    oid = desired.pop(name)
+                    desired[f"refs/invalid/{oid}"] = oid  # or git would prune its history
+                await _write_refs(git_dir, lock_fd, await self._read_refs(repository), desired)
         self._applied_records[git_dir] = repository
+
+    async def find_unstorable_refs(
+        self, repository: HostedRepository, refs: Mapping[str, str]
+    ) -> dict[str, Unprocessable]:
+        """Return an error for each ref that git would refuse to write. `refs` maps valid ref names
+        to object ids.
+
+        `git receive-pack` leaves these checks to its proc-receive hook.
+        """
+        query = "".join(f"{oid}\n" for oid in refs.values()).encode()
+        output = await run_git(
+            self.git_dir(repository), "cat-file", "--batch-check=%(objecttype)", stdin=query
+        )
+        errors = {}
+        for name, object_type in zip(refs, output.decode().splitlines(), strict=True):
+            if len(name.rpartition("/")[2].encode()) > MAX_REF_FILE_NAME_BYTES:
+                errors[name] = Unprocessable(
+                    f"cannot push {name[:40]}…: its name exceeds {MAX_REF_FILE_NAME_BYTES} bytes",
+                    hint="choose a shorter name",
+                )
+            elif name.startswith(BRANCH_REF_PREFIX) and object_type in ("tag", "tree", "blob"):
+                errors[name] = Unprocessable(
+                    f"cannot push a {object_type} to a branch, which must point to a commit",
+                    hint="to push the commit of a tag, add ^{} to its name, as in 'v1^{}:main'",
+                )
+        return errors
 
     async def find_missing_objects(
         self, repository: HostedRepository, objects: Iterable[str]
@@ -322,6 +351,19 @@ async def _exclude_other_ref_writers(git_dir: Path) -> AsyncIterator[int]:
         yield lock_fd
     finally:
         os.close(lock_fd)
+
+
+async def _write_refs(
+    git_dir: Path, lock_fd: int, current: Mapping[str, str], desired: Mapping[str, str]
+) -> None:
+    deletions = [f"delete {name}\n" for name in current.keys() - desired.keys()]
+    updates = [
+        f"update {name} {oid}\n" for name, oid in desired.items() if current.get(name) != oid
+    ]
+    for commands in (deletions, updates):  # branch `a` must be deleted before `a/b` can exist
+        if commands:
+            stdin = "".join(sorted(commands)).encode()
+            await run_git(git_dir, "update-ref", "--stdin", stdin=stdin, fds=[lock_fd])
 
 
 def _remove_ref_locks(git_dir: Path) -> None:

@@ -549,11 +549,12 @@ class GitPushSession(msgspec.Struct, frozen=True):
             current = state.repositories.get(self.repository.name, self.repository)
             for move in moves:
                 self._check_ref_update(state, move)
-                if current.resolve_ref(move.ref) != move.old:
-                    raise Conflict(
-                        "fetch first: the branch was updated by another push",
-                        hint="run git pull, then push again",
-                    )
+            unstorable = await self.repositories.store.find_unstorable_refs(
+                current, {move.ref: move.new for move in moves if move.new}
+            )
+            if unstorable:
+                raise next(iter(unstorable.values()))
+            moves = [await self._match_recorded_ref(current, move) for move in moves]
             self._pushed_refs.extend(move.ref for move in moves if move.new)
             for move in moves:
                 for source in self._sources_for_ref(state, move.ref) if move.new else ():
@@ -568,6 +569,21 @@ class GitPushSession(msgspec.Struct, frozen=True):
                 ),
             )
         return state.index
+
+    async def _match_recorded_ref(self, current: HostedRepository, move: RefUpdate) -> RefUpdate:
+        """Return the update to record. Raises Conflict if the ref has moved since the client read
+        it. No client can read a ref that git cannot store, so any push may replace that one.
+        """
+        recorded = current.resolve_ref(move.ref)
+        if recorded == move.old or (
+            recorded
+            and await self.repositories.store.find_unstorable_refs(current, {move.ref: recorded})
+        ):
+            return RefUpdate(move.ref, recorded, move.new)
+        raise Conflict(
+            "fetch first: the branch was updated by another push",
+            hint="run git pull, then push again",
+        )
 
     def _sources_for_ref(self, state: State, ref: str) -> list[Source]:
         """Return the sources that deploy a ref. The temporary preview of `mill bisect` has the
