@@ -28,8 +28,15 @@ def is_release_running(repo: Monorepo) -> bool:
 @pytest.mark.parametrize(
     "command", ["rollback web --yes", "git rollback prod --yes", "deploy web.mill", "scale web=2"]
 )
-def test_command_does_not_wait_for_a_hung_ingress(repo: Monorepo, command: str) -> None:
+@pytest.mark.parametrize("changes_leader", [False, True])
+def test_command_does_not_wait_for_a_hung_ingress(
+    repo: Monorepo, command: str, changes_leader: bool
+) -> None:
     release_with_hung_ingress(repo)
+    if changes_leader:  # the new leader starts the wait again
+        repo.cluster.loop.run(repo.cluster.kill_leader(0))
+        repo.cluster.wait(STOP_TIMEOUT_S + 2)
+        assert is_release_running(repo)
     repo.change(web="fixed")
     requested_ms = repo.cluster.processes["node-1"].node.clock.wall_ms()  # virtual time
     repo.run(f"mill {command}")
