@@ -65,8 +65,8 @@ LOG_MESSAGES = {
         "the process that reads a git repository ended, probably at its memory or CPU time limit"
     ),
     "git_ref_not_stored": (
-        "git cannot store a ref of a hosted repository, so its objects are kept below "
-        "refs/invalid/; push the branch again"
+        "git cannot store a ref of a hosted repository as it was pushed; its objects are kept "
+        "below refs/invalid/"
     ),
     "heal_waits": "cannot complete the check for failed allocations and nodes; retrying",
     "image_not_stored": "cannot copy an image to the backup store",

@@ -378,8 +378,8 @@ async def test_branches_and_tags_can_be_pushed_and_other_refs_are_rejected(
 @pytest.mark.parametrize(
     ("refspec", "reason"),
     [
-        ("v1:refs/heads/main", "v1^{}"),
-        ("v1:refs/heads/other", "v1^{}"),
+        ("v1:refs/heads/main", "must point to a commit"),
+        ("v1:refs/heads/other", "must point to a commit"),
         ("main^{tree}:refs/heads/other", "must point to a commit"),
         ("main:" + "x" * 251, "250 bytes"),
         ("v1:refs/tags/" + "é" * 126, "250 bytes"),
@@ -406,12 +406,30 @@ async def test_ref_that_git_cannot_store_is_rejected_and_blocks_no_later_push(
     assert reason in rejection
 
 
+@pytest.mark.parametrize("branch", ["staging", "ada's"])
+async def test_advice_for_a_tag_pushes_its_commit_to_the_same_branch_only(
+    cluster: PushCluster, app: UserClone, branch: str
+) -> None:
+    await cluster.add_hosted_source("app")
+    live = await app.commit(web="ok")
+    await app.git("push", cluster.url("app"), "main")
+    tagged = await app.commit(web="ok\n")
+    await app.git("tag", "-a", "v1", "-m", "the first")
+    _, rejection = await app.git("push", cluster.url("app"), f"v1:refs/heads/{branch}")
+    refspec = rejection.partition("push this instead: ")[2].partition(")\n")[0]
+    code, output = await app.run("sh", "-c", f"git push {cluster.url('app')} {refspec}")
+    assert code == 0, output
+    refs = {ref.name: ref.at for ref in cluster.state.repositories["app"].refs}
+    assert refs == {"refs/heads/main": live, f"refs/heads/{branch}": tagged}
+
+
 @pytest.mark.stored_data
 async def test_push_repairs_a_repository_with_recorded_refs_that_git_cannot_store(
     cluster: PushCluster, app: UserClone
 ) -> None:
     repository = await cluster.add_hosted_source("app")
-    first = await app.commit(web="ok")
+    oldest = await app.commit(web="ok")
+    first = await app.commit(web="ok\n\n")
     await app.git("tag", "-a", "v1", "-m", "the first")
     await app.git("push", cluster.url("app"), "main", "v1")
     tag = (await app.git("rev-parse", "v1"))[1].strip()
@@ -422,13 +440,16 @@ async def test_push_repairs_a_repository_with_recorded_refs_that_git_cannot_stor
             moves=(
                 RefUpdate("refs/heads/main", first, tag),
                 RefUpdate("refs/tags/v1", tag, ""),
-                RefUpdate("refs/heads/" + "x" * 251, "", first),
+                RefUpdate("refs/heads/" + "x" * 251, "", oldest),
             ),
             nodes=cluster.state.repositories["app"].nodes,
         )
     )
     listing = (await app.git("ls-remote", cluster.url("app")))[1]
-    assert {line.split()[0] for line in listing.splitlines()} == {first, tag}  # so none is pruned
+    assert f"{first}\trefs/heads/main" in listing
+    assert {tag, oldest} <= set(listing.split())  # so git prunes neither
+    _, output = await app.git("push", cluster.url("app"), f"{oldest}:refs/heads/main")
+    assert "non-fast-forward" in output
     assert live_service_images(cluster.state).keys() == {"web"}
     commit = await app.commit(web="ok\n")
     code, output = await app.git("push", cluster.url("app", 2), "main")

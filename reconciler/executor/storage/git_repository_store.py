@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import fcntl
 import os
+import shlex
 import shutil
 import signal
 import time
@@ -141,7 +142,7 @@ class RepositoryStore(msgspec.Struct):
     async def sync_refs(self, repository: HostedRepository) -> None:
         """Set the local git repository's refs to those recorded in the cluster's state.
 
-        All their objects must be stored already. A ref that git cannot store gets another name.
+        All their objects must be stored already.
         """
         git_dir = self.git_dir(repository)
         applied = self._applied_records.pop(git_dir, None)
@@ -156,13 +157,26 @@ class RepositoryStore(msgspec.Struct):
             try:
                 await _write_refs(git_dir, lock_fd, current, desired)
             except GitCommandError:
-                # Versions before 0.19.0 recorded such refs. They must not block the others.
-                for name in await self.find_unstorable_refs(repository, desired):
-                    log.warning("git_ref_not_stored", repository=repository.name, ref=name)
-                    oid = desired.pop(name)
-                    desired[f"refs/invalid/{oid}"] = oid  # or git would prune its history
+                await self._replace_unstorable_refs(repository, desired)
                 await _write_refs(git_dir, lock_fd, await self._read_refs(repository), desired)
         self._applied_records[git_dir] = repository
+
+    async def _replace_unstorable_refs(
+        self, repository: HostedRepository, refs: dict[str, str]
+    ) -> None:
+        """Change `refs` so that git can store all of them. Versions before 0.19.0 recorded refs
+        that it cannot store, and those must not block the others.
+
+        A branch that points to a tag gets the tag's commit, so that a stale push is still refused.
+        """
+        for name in await self.find_unstorable_refs(repository, refs):
+            log.warning("git_ref_not_stored", repository=repository.name, ref=name)
+            oid = refs.pop(name)
+            refs[f"refs/invalid/{oid}"] = oid  # or git would prune what the log references
+            output = await run_git(self.git_dir(repository), "rev-parse", f"{oid}^{{}}")
+            peeled = {name: output.decode().strip()}
+            if not await self.find_unstorable_refs(repository, peeled):
+                refs.update(peeled)
 
     async def find_unstorable_refs(
         self, repository: HostedRepository, refs: Mapping[str, str]
@@ -184,9 +198,12 @@ class RepositoryStore(msgspec.Struct):
                     hint="choose a shorter name",
                 )
             elif name.startswith(BRANCH_REF_PREFIX) and object_type in ("tag", "tree", "blob"):
+                refspec = shlex.quote(f"{refs[name][:12]}^{{}}:{name}")
                 errors[name] = Unprocessable(
                     f"cannot push a {object_type} to a branch, which must point to a commit",
-                    hint="to push the commit of a tag, add ^{} to its name, as in 'v1^{}:main'",
+                    hint=f"for the tag's commit, push this instead: {refspec}"
+                    if object_type == "tag"
+                    else "push a commit instead",
                 )
         return errors
 

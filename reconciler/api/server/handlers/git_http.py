@@ -572,7 +572,7 @@ class GitPushSession(msgspec.Struct, frozen=True):
 
     async def _match_recorded_ref(self, current: HostedRepository, move: RefUpdate) -> RefUpdate:
         """Return the update to record. Raises Conflict if the ref has moved since the client read
-        it. No client can read a ref that git cannot store, so any push may replace that one.
+        it. If git cannot store the recorded ref, the client has read a substitute for it.
         """
         recorded = current.resolve_ref(move.ref)
         if recorded == move.old or (
@@ -629,7 +629,7 @@ class GitPushSession(msgspec.Struct, frozen=True):
         if kind not in ("heads", "tags"):
             raise Unprocessable(
                 f"cannot push {sanitize_line(move.ref)}: only branches and tags are supported",
-                hint="push again without that ref",
+                hint="push again without that ref; instead of --mirror, use --all and then --tags",
             )
         validate_branch_name(name)
         sources = [
