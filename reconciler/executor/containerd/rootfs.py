@@ -9,9 +9,11 @@ import contextlib
 import os
 import shutil
 import stat
+import threading
 from collections import deque
 from collections.abc import Iterable, Sequence
 from pathlib import Path, PurePosixPath
+from weakref import WeakValueDictionary
 
 import msgspec
 from google.protobuf import any_pb2
@@ -719,6 +721,9 @@ def _make_parents_traversable(target: str, layers: SnapshotLayers, user: Contain
 PARTIAL_SUFFIX = ".begun"
 """The name suffix of a directory that is still incomplete. A volume name cannot end with it."""
 _NEW_VOLUME_MODE = 0o755
+_VOLUME_LOCKS = WeakValueDictionary[Path, threading.Lock]()
+"""One lock for each volume that a thread is initializing, because replicas can share a volume."""
+_VOLUME_LOCKS_GUARD = threading.Lock()
 
 
 def initialize_volume(
@@ -727,8 +732,16 @@ def initialize_volume(
     """Create a volume's directory from the image's content at `target`, atomically and durably.
     Does nothing if it exists. Blocks.
     """
-    if directory.exists():
-        return
+    with _VOLUME_LOCKS_GUARD:
+        lock = _VOLUME_LOCKS.setdefault(directory, threading.Lock())
+    with lock:
+        if not directory.exists():
+            _create_volume(directory, target, layers, user)
+
+
+def _create_volume(
+    directory: Path, target: str, layers: SnapshotLayers, user: ContainerUser
+) -> None:
     directory.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     partial = directory.with_name(f"{directory.name}{PARTIAL_SUFFIX}")
     shutil.rmtree(partial, ignore_errors=True)

@@ -2,6 +2,8 @@
 
 import os
 import stat
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -158,6 +160,25 @@ def test_new_volume_belongs_to_the_user_if_the_image_lacks_the_path(
     status = (tmp_path / "data.1").stat()
     assert (status.st_uid, status.st_gid, stat.S_IMODE(status.st_mode)) == (1000, 1000, 0o755)
     assert not list((tmp_path / "data.1").iterdir())
+
+
+def test_replicas_that_start_together_each_get_the_whole_new_volume(
+    layers: SnapshotLayers, tmp_path: Path
+) -> None:
+    names = {str(number) for number in range(50)}
+    (tmp_path / "base/seed").mkdir()
+    for name in names:
+        (tmp_path / "base/seed" / name).touch()
+    replicas = 4
+    barrier = threading.Barrier(replicas)
+
+    def start_replica(_: int) -> set[str]:
+        barrier.wait()
+        initialize_volume(tmp_path / "data.1", "/seed", layers, APP_USER)
+        return {entry.name for entry in (tmp_path / "data.1").iterdir()}
+
+    with ThreadPoolExecutor(replicas) as pool:
+        assert list(pool.map(start_replica, range(replicas))) == [names] * replicas
 
 
 def test_volume_mounted_over_an_image_file_is_rejected(
