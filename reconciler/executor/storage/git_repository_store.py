@@ -44,9 +44,11 @@ MIN_REPOSITORY_AGE_S = 3_600.0
 lists it.
 """
 MAX_REF_FILE_NAME_BYTES = 250
-"""A file name has at most 255 bytes, and git appends `.lock` to that of a ref."""
+"""git writes a ref through the file `NAME.lock`, and a file name has at most 255 bytes."""
 REF_LOCK_TIMEOUT_S = 10.0
-"""How long a ref update waits for an interrupted one, which needs only a few disk syncs to end."""
+"""How long a ref update waits for an earlier git process to exit. That process needs only a few
+disk syncs to finish.
+"""
 REF_LOCK_POLL_INTERVAL_S = 0.02
 PROC_RECEIVE_SCRIPT = """\
 #!/bin/sh
@@ -164,10 +166,11 @@ class RepositoryStore(msgspec.Struct):
     async def _replace_unstorable_refs(
         self, repository: HostedRepository, refs: dict[str, str]
     ) -> None:
-        """Change `refs` so that git can store all of them. Versions before 0.19.0 recorded refs
-        that it cannot store, and those must not block the others.
+        """Move each entry of `refs` that git cannot store below `refs/invalid/`.
 
-        A branch that points to a tag gets the tag's commit, so that a stale push is still refused.
+        Versions before 0.19.0 accepted such refs, and each one fails the update of all refs.
+        A branch that points to a tag also stays under its own name, at the tag's commit, so that
+        git still refuses a push from an outdated clone.
         """
         for name in await self.find_unstorable_refs(repository, refs):
             log.warning("git_ref_not_stored", repository=repository.name, ref=name)
