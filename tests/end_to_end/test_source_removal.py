@@ -54,7 +54,8 @@ async def test_prune_cancels_first_deploy_of_the_source(
         {
             "app.mill": f"""
         service "never-healthy" {{
-          image = "{cluster.registry}/web:v1"; port = 9; cpu = 0.1; memory = "64M"
+          image = "{cluster.registry}/web:vbad"; port = 3000; cpu = 0.1; memory = "64M"
+          health {{ path = "/health"; deadline = "5m" }}
         }}"""
         }
     )
