@@ -69,8 +69,14 @@ async def site(harness: EnvoyHarness) -> AsyncIterator[None]:
     server.close()
 
 
-async def send(harness: EnvoyHarness, request_line: str, headers: str = "") -> socket.socket:
-    client = socket.create_connection((harness.ingress.address, harness.ingress.http_port))
+async def send(
+    harness: EnvoyHarness,
+    request_line: str,
+    headers: str = "",
+    source: tuple[str, int] | None = None,
+) -> socket.socket:
+    ingress = harness.ingress.address, harness.ingress.http_port
+    client = socket.create_connection(ingress, source_address=source)
     client.sendall(f"{request_line}\r\nhost: {HOST}\r\n{headers}\r\n".encode())
     client.setblocking(False)
     return client
@@ -199,7 +205,9 @@ async def test_client_that_is_still_uploading_can_read_its_413(harness: EnvoyHar
 async def test_new_connection_from_the_port_of_an_ended_one_stays_open(
     harness: EnvoyHarness,
 ) -> None:
-    with await send(harness, "GET http://other.example.com/ HTTP/1.0") as first:
+    # On 127.0.0.1, connections to other destinations may share the port, and prevent its reuse.
+    source = next_loopback_address(), 0
+    with await send(harness, "GET http://other.example.com/ HTTP/1.0", source=source) as first:
         await asyncio.get_running_loop().sock_recv(first, 1)  # unread data frees the port at once
         source, ingress = first.getsockname(), first.getpeername()
     second = socket.create_connection(ingress, source_address=source)
