@@ -166,7 +166,7 @@ class RepositoryStore(msgspec.Struct):
     async def _replace_unstorable_refs(
         self, repository: HostedRepository, refs: dict[str, str]
     ) -> None:
-        """Move each entry of `refs` that git cannot store below `refs/invalid/`.
+        """Replace each ref that git would refuse with one named `refs/invalid/OBJECT_ID`.
 
         Versions before 0.19.0 accepted such refs, and each one fails the update of all refs.
         A branch that points to a tag also stays under its own name, at the tag's commit, so that
