@@ -45,5 +45,6 @@ RELEASES = {
     "0.18.0": 18,
     "0.19.0": 19,
     "0.20.0": 20,
+    "0.21.0": 21,
 }
 """The format version of each release."""

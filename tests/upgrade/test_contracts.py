@@ -48,7 +48,7 @@ def test_api_is_compatible_with_releases(released: JsonObject) -> None:
 
 def test_released_enumerations_have_no_new_values() -> None:
     """The released client rejects a response with a value that it does not know."""
-    released = json.loads(Path(__file__).with_name("0.20.0").joinpath("contracts.json").read_text())
+    released = json.loads(Path(__file__).with_name("0.21.0").joinpath("contracts.json").read_text())
     current = CURRENT_CONTRACTS["api"]["components"]["schemas"]
     assert [
         f"{name}.{field}"

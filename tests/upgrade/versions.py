@@ -16,7 +16,7 @@ import pytest
 ROOT = Path(__file__).resolve().parents[2]
 FIRST_RELEASE_COMMIT = "4bf61da"
 """The first version that users ran. Upgrading from it must work without downtime."""
-LAST_RELEASE_COMMIT = "8c5acf22"
+LAST_RELEASE_COMMIT = "1866394f"
 """The version from which most users upgrade. Change it whenever a release is recorded."""
 WAY_BACK_COMMITS = {
     "0.12.0": "edd86a29",
@@ -28,6 +28,7 @@ WAY_BACK_COMMITS = {
     "0.18.0": "5b6f5b80",
     "0.19.0": "69ee0183",
     "0.20.0": "8c5acf22",
+    "0.21.0": "1866394f",
 }
 """The releases to which a cluster can go back, unless it has used one of their missing features."""
 WAY_BACK_FORMAT = 12
