@@ -406,6 +406,9 @@ class NodeServer:
         self.replica.add_applied_callback(self.ledger.notify_state_changed)
         self.replica.add_leadership_callback(self.leadership.on_leadership_changed)
         await self.network.set_up()
+        adopted = load_start_requests(self.data / "allocs").values()
+        secrets = ContainerSecrets(self.cluster_key, adopted)
+        self.logs.masked_texts = secrets.texts_masked_in_logs
         await self.logs.ensure_log_writer_running()
         await self.logs.upgrade_log_process()
         self.access_log_pipes = await open_access_log_pipes(self.logs)
@@ -434,8 +437,6 @@ class NodeServer:
                 await kill_orphaned_execs(client, self.data / name)
             self.exec_sessions = ExecSessionManager(client, pipes_dir / "exec")
             await self.exec_sessions.kill_leftover_commands()
-            adopted = load_start_requests(self.data / "allocs").values()
-            secrets = ContainerSecrets(self.cluster_key, adopted)
             self.piped_commands = BackupCommandRunner(client, pipes_dir / "piped", secrets.get_mask)
             await self.piped_commands.kill_leftover_commands()
             store = PushedImageStore(

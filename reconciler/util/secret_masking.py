@@ -10,7 +10,7 @@ from urllib.parse import quote, quote_plus, unquote
 SecretMask = Callable[[str], str]
 """Returns a text without the secrets. Apply it before the text is shortened or escaped."""
 
-_MASK = "***"
+MASK = "***"
 _MIN_PART_CHARS = 6
 """Shorter parts of a value would match the message's own words."""
 _MAX_WHOLE_WORD_CHARS = 3
@@ -40,19 +40,24 @@ def build_mask(values: Iterable[str]) -> SecretMask:
     def mask(message: str) -> str:
         for form in forms:
             if len(form) > _MAX_WHOLE_WORD_CHARS:
-                message = message.replace(form, _MASK)
+                message = message.replace(form, MASK)
             else:
-                message = re.sub(rf"(?<![^\W_]){re.escape(form)}(?![^\W_])", _MASK, message)
+                message = re.sub(rf"(?<![^\W_]){re.escape(form)}(?![^\W_])", MASK, message)
         message = _mask_cut_start(message, forms)
         return _mask_cut_start(message[::-1], (form[::-1] for form in forms))[::-1]
 
     return mask
 
 
+def list_url_passwords(value: str) -> list[str]:
+    """Return the passwords of the URLs in a value, both as written and percent-decoded."""
+    passwords = _URL_PASSWORD_RE.findall(value)
+    return [*passwords, *map(unquote, passwords)]
+
+
 def _list_forms(value: str) -> Iterator[str]:
     """Yield a value and the password in it, if it is a URL, as programs commonly print them."""
-    passwords = _URL_PASSWORD_RE.findall(value)
-    for text in {value, value.strip(), *passwords, *map(unquote, passwords)}:
+    for text in {value, value.strip(), *list_url_passwords(value)}:
         data = text.encode(errors="replace")
         quoted = json.dumps(text, ensure_ascii=False)[1:-1]
         yield from (text, quoted, quoted.replace("\\u00", "\\x"), json.dumps(text)[1:-1])
@@ -73,4 +78,4 @@ def _mask_cut_start(message: str, forms: Iterable[str]) -> str:
             if text.startswith(rest):
                 length = max(length, len(rest))
                 break
-    return _MASK + text[length:] if length else message
+    return MASK + text[length:] if length else message

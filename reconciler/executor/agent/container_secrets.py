@@ -1,7 +1,8 @@
 """Mask a container's secrets in whatever the agent reports of its output.
 
-Health checks, last log lines, start errors and backup commands all get their mask here. A container
-gets only its own secrets masked: otherwise it could test guesses of another service's.
+Health checks, last log lines, start errors, backup commands and the log process all get their mask
+here. A container gets only its own secrets masked: otherwise it could test guesses of another
+service's.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import contextlib
 from collections.abc import Iterable, Iterator
 
 from reconciler.errors import MillError
+from reconciler.executor.agent.log_masking import list_texts_to_mask
 from reconciler.executor.rpc.messages import EncryptedSecret, StartRequest
 from reconciler.fsm.secret_encryption import decrypt_secret_value
 from reconciler.util.secret_masking import SecretMask, build_mask, mask_nothing
@@ -24,14 +26,18 @@ class ContainerSecrets:
     def __init__(self, cluster_key: bytes, existing: Iterable[StartRequest] = ()) -> None:
         self._key = cluster_key
         self._masks: dict[str, SecretMask] = {}
+        self.texts_masked_in_logs: dict[str, list[bytes]] = {}
         for request in existing:
             self.add_container(request)
 
     def add_container(self, request: StartRequest) -> None:
-        self._masks[request.alloc] = build_mask(self._decrypt_secrets(request))
+        values = list(self._decrypt_secrets(request))
+        self._masks[request.alloc] = build_mask(values)
+        self.texts_masked_in_logs[request.alloc] = list_texts_to_mask(values)
 
     def remove_container(self, alloc: str) -> None:
         self._masks.pop(alloc, None)
+        self.texts_masked_in_logs.pop(alloc, None)
 
     def get_mask(self, alloc: str) -> SecretMask:
         """Return a container's mask, which keeps working after the container is removed."""

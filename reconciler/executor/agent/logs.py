@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 import re
+import socket
 import time
 from collections.abc import AsyncGenerator
 from contextlib import ExitStack, closing, suppress
@@ -44,6 +45,7 @@ from reconciler.executor.agent.singleton_lease import (
     write_lease_expiry,
 )
 from reconciler.util.aligned_timers import sleep_until_next_tick
+from reconciler.util.linux_syscalls import memfd_create
 
 RESPONSE_TIMEOUT_S = 10.0
 RETRY_DELAY_S = 0.02
@@ -80,6 +82,8 @@ class LogStore:
         # Keep each FIFO open here too, so that a container's last output stays in the pipe even if
         # the log process is killed and the container exits before it is back.
         self._fifo_fds: dict[str, list[int]] = {}
+        self.masked_texts: dict[str, list[bytes]] = {}
+        """The texts to mask in each allocation's log. Set them before the log process starts."""
         self.upgrade_error = ""
         """Why an older log process could not be replaced, or ""."""
 
@@ -412,8 +416,14 @@ class LogStore:
             ) from error
 
     def _send_request(self, request: logwriter.LogWriterRequest) -> logwriter.LogWriterResponse:
-        with self._companion.connect(RESPONSE_TIMEOUT_S) as control:
-            control.send(msgspec.msgpack.encode(request))
+        with self._companion.connect(RESPONSE_TIMEOUT_S) as control, ExitStack() as stack:
+            fds = []
+            if isinstance(request, logwriter.StartCapturingOutputRequest):
+                file = stack.enter_context(open(memfd_create("masked texts"), "w+b"))
+                file.write(msgspec.json.encode(self.masked_texts.get(request.alloc, [])))
+                file.seek(0)
+                fds.append(file.fileno())
+            socket.send_fds(control, [msgspec.msgpack.encode(request)], fds)
             response = control.recv(logwriter.MAX_REQUEST_BYTES)
         if not response:
             raise ConnectionResetError(
@@ -422,7 +432,7 @@ class LogStore:
         return msgspec.msgpack.decode(response, type=logwriter.LogWriterResponse)
 
     async def _start(self, *, take_over: bool) -> None:
-        config = logwriter.LogWriterConfig(str(self._directory), take_over)
+        config = logwriter.LogWriterConfig(str(self._directory), take_over, self.masked_texts)
         try:
             async with process_launcher.spawn_companion_process(
                 self._companion, self._process_label

@@ -9,6 +9,9 @@ holds a read end too.
 While the agent is down, it also kills singletons whose lease has expired, and task runs that have
 exceeded their timeout (`singleton_lease.py`).
 
+It masks each container's secrets (`log_masking.py`). They never touch a disk: the agent passes them
+on standard input when it starts this process, and in a memory file when it attaches a container.
+
 Requests arrive on the Unix socket `DIR/.control`, one per connection (see `logs.py`). A newer
 version takes over by requesting a handover, in which unfinished lines are passed in a file.
 """
@@ -37,6 +40,7 @@ from reconciler.companion.process_directory import (
     CompanionProcessDirectory,
     notify_parent_ready_and_read_config,
 )
+from reconciler.executor.agent.log_masking import OutputMasker
 from reconciler.executor.agent.logfile import LineSplitter, LogFile, correct_future_timestamps
 from reconciler.executor.agent.singleton_lease import (
     LEASE_CHECK_INTERVAL_S,
@@ -65,7 +69,10 @@ class _AllocLogRequest(_LogWriterRequest, frozen=True):
 
 
 class StartCapturingOutputRequest(_AllocLogRequest, frozen=True, tag="Attach"):
-    """A request to create the allocation's FIFOs, if they are missing, and start reading them."""
+    """A request to create the allocation's FIFOs, if they are missing, and start reading them.
+
+    The texts to mask may exceed a message's size, so they arrive as a file descriptor beside it.
+    """
 
 
 class StopCapturingOutputRequest(_AllocLogRequest, frozen=True, tag="Detach"):
@@ -124,6 +131,8 @@ class LogWriterConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     folder: str
     instead: bool = False
+    masked_texts: dict[str, list[bytes]] = {}
+    """The texts to mask, by allocation. Output may already wait in the FIFOs."""
 
 
 class LogWriterResponse(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -191,15 +200,18 @@ class _OutputTap:
 class _FifoStream:
     """One open output FIFO of an allocation."""
 
-    def __init__(self, path: Path, name: str, file: LogFile, partial_line: bytes) -> None:
+    def __init__(
+        self, path: Path, name: str, file: LogFile, partial_line: bytes, masked_texts: list[bytes]
+    ) -> None:
         with suppress(FileExistsError):
             os.mkfifo(path, 0o600)
         self.path = path
         self._name = name.encode()
         self._file = file
         self._splitter = LineSplitter()
+        self.masker = OutputMasker(masked_texts)
         self.tap: _OutputTap | None = None
-        self._append(self._splitter.feed(partial_line))
+        self._append(self._splitter.feed(self.masker.feed(partial_line)))
         self.pipe = os.open(path, os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
         with suppress(OSError):  # a host may forbid more than 64 KiB
             fcntl.fcntl(self.pipe, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
@@ -212,12 +224,12 @@ class _FifoStream:
             return False
         if self.tap is not None:
             self.tap.enqueue(data)
-        self._append(self._splitter.feed(data))
+        self._append(self._splitter.feed(self.masker.feed(data)))
         return True
 
     def end_line(self) -> None:
         """Log the unfinished line as a complete one."""
-        self._append(self._splitter.flush())
+        self._append(self._splitter.feed(self.masker.flush()) + self._splitter.flush())
 
     def finish(self) -> None:
         """Log the unfinished line and close the FIFO."""
@@ -227,10 +239,11 @@ class _FifoStream:
     @property
     def partial_line(self) -> bytes:
         """The line that is held back until its newline arrives."""
-        return self._splitter.partial_line
+        return self._splitter.partial_line + self.masker.mask(self.masker.partial_line)
 
     def discard_partial_line(self) -> None:
         """Discard the unfinished line, which was handed to the next log process."""
+        self.masker.flush()
         self._splitter.flush()
 
     def drain(self) -> None:
@@ -251,7 +264,9 @@ class _FifoStream:
 class LogWriter:
     """Writes the logs of all allocations in one directory, from a single selector loop."""
 
-    def __init__(self, directory: Path, control: socket.socket) -> None:
+    def __init__(
+        self, directory: Path, control: socket.socket, masked_texts: dict[str, list[bytes]]
+    ) -> None:
         self._directory = directory
         self._selector = selectors.DefaultSelector()
         self._attached: dict[str, tuple[LogFile, list[_FifoStream]]] = {}
@@ -260,8 +275,9 @@ class LogWriter:
         self._partial_lines = _consume_partial_lines(directory)
         self._register_reader(control, self._make_acceptor(control))
         for path in sorted(directory.glob(f"*/{STREAMS[0]}.fifo")):
+            alloc = path.parent.name
             try:
-                self.start_capturing_output(path.parent.name)
+                self.start_capturing_output(alloc, masked_texts.get(alloc, []))
             except OSError as error:  # one broken directory must not stop the other logs
                 sys.stderr.write(f"{path}: {error}\n")
 
@@ -303,9 +319,11 @@ class LogWriter:
                 pipe.discard_partial_line()
         self.stop()
 
-    def start_capturing_output(self, alloc: str) -> None:
+    def start_capturing_output(self, alloc: str, masked_texts: list[bytes]) -> None:
         """Create the allocation's FIFOs, if they are missing, and start reading them."""
         if alloc in self._attached:
+            for stream in self._attached[alloc][1]:
+                stream.masker.add_texts(masked_texts)
             return
         log_dir = self._directory / alloc
         log_dir.mkdir(mode=0o700, exist_ok=True)
@@ -316,6 +334,7 @@ class LogWriter:
                 name,
                 file,
                 self._partial_lines.pop(f"{alloc}/{name}.fifo", b""),
+                masked_texts,
             )
             for name in STREAMS
         ]
@@ -438,15 +457,22 @@ class LogWriter:
     def _respond(self, client: socket.socket) -> None:
         self._selector.unregister(client)
         with client, suppress(OSError):  # a client that disconnected needs no response
-            reply = self._handle_request(client.recv(MAX_REQUEST_BYTES))
+            message, fds, _, _ = socket.recv_fds(client, MAX_REQUEST_BYTES, 1)
+            masked_texts = b""
+            if fds:
+                with open(fds[0], "rb") as file:
+                    masked_texts = file.read()
+            reply = self._handle_request(message, masked_texts)
             client.send(msgspec.msgpack.encode(reply))
 
-    def _handle_request(self, message: bytes) -> LogWriterResponse:
+    def _handle_request(self, message: bytes, masked_texts: bytes) -> LogWriterResponse:
         try:
             request: LogWriterRequest = msgspec.msgpack.decode(message, type=LogWriterRequest)
             match request:
                 case StartCapturingOutputRequest(alloc):
-                    self.start_capturing_output(alloc)
+                    self.start_capturing_output(
+                        alloc, msgspec.json.decode(masked_texts or b"[]", type=list[bytes])
+                    )
                 case StopCapturingOutputRequest(alloc):
                     self.stop_capturing_output(alloc)
                 case MarkContainerRestartRequest(alloc):
@@ -496,7 +522,7 @@ def main() -> int:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
         control = companion.listen(64)
         companion.daemonize()
-        writer = LogWriter(directory, control)
+        writer = LogWriter(directory, control, config.masked_texts)
     writer.serve()
     return 0
 
