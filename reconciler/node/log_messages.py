@@ -167,7 +167,6 @@ LOG_MESSAGES = {
     "run_not_noted": "cannot mark a container's restart in its log",
     "run_waits": "cannot start or update a task run; retrying",
     "schedule_waits": "cannot process a task's schedule; retrying",
-    "secret_not_deleted": "a source's generated secret is still in use, so it was not deleted",
     "session_cut": "the leader's session with a node's agent was cancelled; reconnecting",
     "session_failed": "unexpected error in the leader's session with a node's agent; reconnecting",
     "session_refused": (

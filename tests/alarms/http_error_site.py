@@ -2,8 +2,6 @@ from __future__ import annotations
 
 from typing import Any, cast
 
-from msgspec.structs import replace
-
 from reconciler.alarms.alarm import Alarm
 from reconciler.errors import Unavailable
 from reconciler.executor.agent.http_error_counts import (
@@ -15,7 +13,6 @@ from reconciler.executor.agent.request_outcomes import AccessLogEntry
 from reconciler.executor.leader.lifecycle.http_error_recorder import HttpErrorRecorder
 from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
-from reconciler.versioned_structs import FORMAT
 from tests.alarms.active_alarms import active_alarms
 from tests.plan.cluster import make_routes, make_service, make_three_node_cluster
 
@@ -23,9 +20,8 @@ from tests.plan.cluster import make_routes, make_service, make_three_node_cluste
 class Site:
     """A routed service, the edge of node-1, and a ledger and clock for the leader's loop."""
 
-    def __init__(self, node_format: int = FORMAT, **fields: object) -> None:
+    def __init__(self, **fields: object) -> None:
         self.cluster = make_three_node_cluster()
-        self.cluster.state = _with_node_format(self.cluster.state, node_format)
         self.deploy(**fields)
         self.clock, self.now_ms = self, self.state.time_ms
         self.edge = RecentResponseCounter()
@@ -83,8 +79,3 @@ class Site:
         if node != "node-1":
             raise Unavailable(f"{node} is not responding")
         return self.edge.report(query, self.now_ms // 1000)
-
-
-def _with_node_format(state: State, node_format: int) -> State:
-    nodes = {name: replace(node, format=node_format) for name, node in state.nodes.items()}
-    return replace(state, nodes=nodes)

@@ -79,12 +79,6 @@ async def test_new_version_ends_the_alarm_only_if_it_serves(is_fixed: bool) -> N
     assert site.alarm == (None if is_fixed else alarm)
 
 
-async def test_nothing_is_recorded_while_a_node_runs_an_older_format() -> None:
-    site = Site(node_format=7)
-    await site.serve(bad=20, polls=6)
-    assert site.writes == []
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("is_replaced", [False, True])
 async def test_hangs_on_a_quick_path_raise_an_alarm_until_it_responds(is_replaced: bool) -> None:

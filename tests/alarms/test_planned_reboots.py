@@ -10,7 +10,7 @@ from reconciler.alarms.last_change_before_alarm import find_last_change_before_e
 from reconciler.executor.leader.lifecycle.http_error_recorder import HttpErrorRecorder
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import MISSING_CONTAINER_REASON
-from reconciler.plan.missing_containers import SHUTDOWN_REASON, describe_missing_container
+from reconciler.plan.missing_containers import SHUTDOWN_REASON
 from tests.alarms.active_alarms import active_alarms
 from tests.alarms.http_error_site import Site
 
@@ -48,8 +48,3 @@ def test_node_that_stays_down_names_a_reboot_but_not_an_ordinary_drain(
     cluster.submit(c.DrainNode("node-3", shutdown_volumes=volumes))
     cluster.submit(c.SetNodeStatus("node-3", "down"))
     assert ("planned reboot" in active_alarms(cluster)["node:node-3"].summary) == (volumes == ())
-
-
-def test_older_leader_gets_the_reason_that_it_excuses() -> None:
-    state = Site(node_format=16).state
-    assert describe_missing_container(state, was_shut_down=True) == MISSING_CONTAINER_REASON

@@ -5,10 +5,9 @@ from __future__ import annotations
 import httpx
 import pytest
 
-from reconciler.fsm.commands import BeginPreview, RegisterNode
+from reconciler.fsm.commands import BeginPreview
 from reconciler.fsm.state_records import Preview, Source
 from reconciler.plan.releases.sync_requests import SyncOptions
-from reconciler.versioned_structs import copy_shared_fields
 from tests.api.cluster import ApiTestCluster, upgrade_node_format
 from tests.api.helpers import add_source, signature_headers
 
@@ -152,20 +151,3 @@ async def test_preview_password_needs_its_secret_and_stays_until_removed(
     assert "the previews of shop" in (await api.delete("/v1/secrets/team")).text
     response = await api.put(PREVIEWS_PATH, json={"host": "a.com", "auth": ""})
     assert "auth" not in response.json()["previews"]
-
-
-@pytest.mark.usefixtures("shop_source")
-async def test_preview_password_is_rejected_while_a_node_is_older(
-    cluster: ApiTestCluster, api: httpx.AsyncClient
-) -> None:
-    ledger = cluster.nodes[0].ledger
-    await api.put("/v1/secrets/team", json={"value": "joe:pw"})
-    (node,) = ledger.state.nodes.values()
-    await ledger.propose_command(
-        RegisterNode(**copy_shared_fields(node, RegisterNode, "format"), format=5)
-    )
-    response = await api.put(PREVIEWS_PATH, json={"host": "a.com", "auth": "team"})
-    assert response.is_client_error
-    assert node.name in response.text
-    assert not ledger.state.previews
-    assert (await api.put(PREVIEWS_PATH, json={"host": "a.com"})).status_code == 200

@@ -5,7 +5,6 @@ import json
 from contextlib import aclosing
 
 import pytest
-from msgspec.structs import replace
 
 from reconciler.api.client import Client
 from reconciler.api.server.responses import format_rfc3339
@@ -65,10 +64,11 @@ async def test_since_includes_ended_containers_and_names_are_merged_once(
 
 
 @pytest.mark.slow
-async def test_leader_filters_for_an_older_node(mill: CliRunner, cluster: ApiTestCluster) -> None:
+async def test_search_by_pattern_and_time_covers_past_and_followed_lines(
+    mill: CliRunner, cluster: ApiTestCluster
+) -> None:
     running = await write_history(cluster)
     node = cluster.nodes[0]
-    node.state.nodes["node-1"] = replace(node.state.nodes["node-1"], format=5)
     assert await fetch_log_messages(mill, "web", "--grep", "^error", "-n", "2") == [
         "error 2",
         "error 3",
@@ -230,8 +230,6 @@ async def test_search_without_match_mentions_ended_containers(
     mill: CliRunner, cluster: ApiTestCluster
 ) -> None:
     await write_history(cluster)
-    node = cluster.nodes[0]
-    node.state.nodes["node-1"] = replace(node.state.nodes["node-1"], format=5)
     result = await mill.run_async("logs", "web", "--grep", "old")
     assert (result.code, result.lines) == (0, [])
     assert "ended containers" in result.err
@@ -239,18 +237,11 @@ async def test_search_without_match_mentions_ended_containers(
         assert not (await mill.run_async("logs", "web", "--grep", *args)).err
 
 
-async def test_context_is_rejected_over_the_limit_and_with_an_older_node(
-    mill: CliRunner, cluster: ApiTestCluster
-) -> None:
+async def test_context_is_rejected_over_the_limit(mill: CliRunner, cluster: ApiTestCluster) -> None:
     await complete_deploy(cluster)
     assert "200" in (await mill.run_async("logs", "web", "--grep", "a", "-A", "201")).err
     for query in ("after_context=1", "grep=a&before_context=201"):
         assert (await cluster.client(0).get(f"/v1/logs/web?{query}")).status_code == 422
-    node = cluster.nodes[0]
-    node.state.nodes["node-1"] = replace(node.state.nodes["node-1"], format=7)
-    for args in (("-C", "2"), ("-f", "-B", "1")):
-        result = await mill.run_async("logs", "web", "--grep", "a", *args)
-        assert "lines around a match requires a newer version: node-1" in result.err
 
 
 async def test_access_log_is_filtered_by_status(mill: CliRunner, cluster: ApiTestCluster) -> None:

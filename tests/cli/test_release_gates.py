@@ -13,7 +13,7 @@ from reconciler.executor.leader.admission.manifest_checks import find_unusable_f
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import DeployTrigger, GateState, GateVerdict, ReleaseGates, Source
 from reconciler.language.read import read_manifest
-from tests.api.cluster import ApiTestCluster, running_cluster
+from tests.api.cluster import ApiTestCluster
 from tests.cli.conftest import CliRunner
 from tests.support.fake_forge import running_forge
 
@@ -198,10 +198,3 @@ async def test_follow_is_rejected_in_a_source_with_checks(cluster: ApiTestCluste
     await ledger.propose_command(c.SetReleaseGates("prod", ReleaseGates(checks=("test",))))
     (problem,) = find_unusable_follow_attributes(reading, ledger.state, "prod")
     assert (problem.line, "[skip ci]" in problem.message) == (3, True)
-
-
-async def test_gates_are_rejected_while_a_node_is_too_old() -> None:
-    async with running_cluster(format=6) as cluster:
-        await cluster.nodes[0].ledger.propose_command(c.PutSource(PROD))
-        response = await cluster.client().put("/v1/sources/prod/gates", json={"approval": True})
-        assert (response.is_error, "node-1" in response.text) == (True, True)

@@ -13,7 +13,6 @@ from msgspec.structs import replace
 
 from reconciler.api.server.browser_session import SESSION_TTL_MS
 from reconciler.fsm import commands as c
-from reconciler.fsm.apply_release_gates import WITHDRAWAL_FORMAT
 from reconciler.fsm.state_records import ReleaseGates, Source
 from reconciler.versioned_structs import FORMAT
 from tests.api.cluster import ApiTestCluster, running_cluster
@@ -245,16 +244,6 @@ async def test_created_token_that_has_expired_is_not_named_as_remaining(
     cluster.clock.advance(3601)
     result = await revoke(mill, "--user", "alice", "--yes")
     assert (result.code, trial["id"] in result.out) == (0, False)
-
-
-async def test_tokens_end_while_an_older_node_keeps_the_approvals(offline: CliRunner) -> None:
-    async with running_cluster(format=WITHDRAWAL_FORMAT - 1) as older:
-        offline.address = older.nodes[0].url
-        bob = await create(older, "bob")
-        await add_gated_source(older, c.ApproveCommit("prod", "a" * 40, "bob"))
-        result = await revoke(offline, "--user", "bob", "--yes")
-        assert "for prod stays until all nodes are upgraded" in result.out, result.err
-        assert (list_valid(older, bob), list_approved(older)) == ([], ["bob"])
 
 
 @pytest.mark.parametrize(

@@ -46,18 +46,13 @@ def test_worker_on_an_unresponsive_node_is_avoided() -> None:
     assert nat.backends == {VIP: ("10.77.1.2",)}
 
 
-def test_undeclared_ports_open_when_the_last_node_is_upgraded() -> None:
+def test_service_without_a_port_has_an_address_that_reaches_its_replica() -> None:
     state = with_live_service(make_cluster(2).state, service_spec("app", None), VIP)
-    state, config = with_alloc(state, "a", "app", "10.77.1.2", None), IncrementalEdgeConfig()
-    for formats, vip, backends in (((6, 5), "", {}), ((6, 6), VIP, {VIP: ("10.77.1.2",)})):
-        nodes = {
-            name: replace(node, format=number)
-            for (name, node), number in zip(state.nodes.items(), formats, strict=True)
-        }
-        state = replace(state, nodes=nodes)
-        config.update(state)
-        assert config.zone.services["app"].vip == vip
-        assert nat_for(state).backends == backends
+    state = with_alloc(state, "a", "app", "10.77.1.2", None)
+    config = IncrementalEdgeConfig()
+    config.update(state)
+    assert config.zone.services["app"].vip == VIP
+    assert nat_for(state).backends == {VIP: ("10.77.1.2",)}
 
 
 def test_port_bypasses_envoy_only_while_one_replica_serves() -> None:

@@ -19,6 +19,7 @@ from reconciler.raft.async_replica import RaftReplica
 from reconciler.raft.errors import NotLeaderError
 from reconciler.raft.settings_and_members import RaftMember, RaftSettings
 from reconciler.util.clock import RealClock
+from reconciler.versioned_structs import FORMAT
 from tests.raft.certificates import ThrowawayCa
 from tests.raft.cluster import free_members
 
@@ -145,6 +146,7 @@ class RaftTestCluster:
                     "cpu_milli": 4_000,
                     "memory_bytes": 8_000_000_000,
                     "log": f"{member.host}:{member.port}",
+                    "format": FORMAT,
                     **fields,
                 }
             )

@@ -13,6 +13,7 @@ from reconciler.fsm.state_records import (
     ServiceChange,
 )
 from reconciler.language.spec import HealthCheckSpec, ServiceSpec, encode_canonical_spec, spec_hash
+from reconciler.versioned_structs import FORMAT
 
 
 class FsmDriver:
@@ -39,6 +40,7 @@ class FsmDriver:
                 agent=f"127.0.0.1:{4500 + number}",
                 cpu_milli=4_000,
                 memory_bytes=8_000_000_000,
+                format=FORMAT,
             )
         )
         return name

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from reconciler.executor.leader.control_loops import trim_history_command
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply import MAX_REMEMBERED_REQUESTS, DuplicateRequest, apply
 from reconciler.fsm.codec import LogEntry, decode_state_snapshot, encode_state_snapshot
@@ -16,7 +15,6 @@ from reconciler.fsm.state_records import (
     ReplicaSlot,
     Source,
 )
-from reconciler.versioned_structs import BASE_REQUIREMENT, FORMAT, min_data_format_version_for
 from tests.fsm.machine import FsmDriver, make_cluster, make_service
 
 
@@ -316,16 +314,6 @@ def test_trim_with_named_keeps_deploys_of_retained_revisions() -> None:
     assert first not in machine.state.deploys
 
 
-def test_leader_trims_with_named_only_if_all_nodes_support_it() -> None:
-    machine = make_cluster()
-    assert (
-        min_data_format_version_for(trim_history_command(machine.state, machine.now_ms))
-        == BASE_REQUIREMENT
-    )
-    nodes = {name: replace(node, format=FORMAT) for name, node in machine.state.nodes.items()}
-    assert trim_history_command(replace(machine.state, nodes=nodes), machine.now_ms).named
-
-
 def test_events_after_terminal_event_go_only_to_cluster_history() -> None:
     machine = make_cluster()
     deploy = machine.deploy(make_service())
@@ -377,13 +365,11 @@ def _manual_origin() -> object:
 
 
 def _with_fields(change: object, **fields: object) -> object:
-    from msgspec.structs import replace
 
     return replace(change, **fields)
 
 
 def _with_slots(change: object, slots: tuple[ReplicaSlot, ...]) -> object:
-    from msgspec.structs import replace
 
     return replace(change, slots=slots)
 

@@ -77,38 +77,42 @@ def test_value_requires_format_of_its_newest_non_default_field(
     assert min_data_format_version_for(value) == need
 
 
+OLDEST = NodeSoftwareVersion(18, "0.18.0")
+NEWER = NodeSoftwareVersion(19, "0.19.0")
+
+
 def test_new_feature_is_rejected_and_names_nodes_to_upgrade() -> None:
     machine = make_cluster(0)
-    machine.submit(make_register_command("node-1", 1, NodeSoftwareVersion(2, "0.2.0")))
-    machine.submit(make_register_command("node-2", 2, NodeSoftwareVersion()))
+    machine.submit(make_register_command("node-1", 1, NEWER))
+    machine.submit(make_register_command("node-2", 2, OLDEST))
     check_all_nodes_support_format(BASE_REQUIREMENT, machine.state)
     with pytest.raises(OutdatedNodeError) as raised:
         check_all_nodes_support_format(
-            DataFormatRequirement(2, "stop_signal"), machine.state, "web"
+            DataFormatRequirement(NEWER.format, "stop_signal"), machine.state, "web"
         )
     assert raised.value.what == (
-        "stop_signal of web requires a newer version: node-2 runs mill 0.1.0, which does not "
+        "stop_signal of web requires a newer version: node-2 runs mill 0.18.0, which does not "
         "support it"
     )
     assert "upgrade first: node-2 (" in raised.value.hint
-    machine.submit(make_register_command("node-2", 2, NodeSoftwareVersion(2, "0.2.0")))
-    check_all_nodes_support_format(DataFormatRequirement(2, "stop_signal"), machine.state)
+    machine.submit(make_register_command("node-2", 2, NEWER))
+    check_all_nodes_support_format(
+        DataFormatRequirement(NEWER.format, "stop_signal"), machine.state
+    )
 
 
 async def test_ledger_rejects_command_that_a_node_cannot_read(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     ledger, replica = memory_ledger()
-    await ledger.propose_command(make_register_command("node-1", 1, NodeSoftwareVersion()))
-    monkeypatch.setattr(c.DrainNode, "__since__", 2)
+    await ledger.propose_command(make_register_command("node-1", 1, OLDEST))
+    monkeypatch.setattr(c.DrainNode, "__since__", NEWER.format)
     with pytest.raises(OutdatedNodeError, match="DrainNode requires a newer version: node-1 runs"):
         await ledger.propose_command(c.DrainNode("node-1"))
     assert len(replica.entries) == 1
-    await ledger.propose_command(
-        make_register_command("node-1", 1, NodeSoftwareVersion(2, "0.2.0"))
-    )
+    await ledger.propose_command(make_register_command("node-1", 1, NEWER))
     await ledger.propose_command(c.DrainNode("node-1"))
-    assert ledger.state.format == 2
+    assert ledger.state.format == NEWER.format
 
 
 def test_machine_older_than_cluster_cannot_join() -> None:
@@ -128,8 +132,8 @@ def test_machine_older_than_cluster_cannot_join() -> None:
         }
         return State(format=log_format, nodes=nodes)
 
-    check_version_can_join(NodeSoftwareVersion(2, "0.2.0"), state(1, 1, 1))
-    check_version_can_join(NodeSoftwareVersion(), state(1, 1, 2))
-    for newer in (state(1, 2, 2), state(2, 1, 2)):
-        with pytest.raises(NodeTooOldError, match=r"0\.1\.0, but the cluster runs 0\.2\.0"):
-            check_version_can_join(NodeSoftwareVersion(), newer)
+    check_version_can_join(NEWER, state(18, 18, 18))
+    check_version_can_join(OLDEST, state(18, 18, 19))
+    for newer in (state(18, 19, 19), state(19, 18, 19)):
+        with pytest.raises(NodeTooOldError, match=r"0\.18\.0, but the cluster runs 0\.19\.0"):
+            check_version_can_join(OLDEST, newer)

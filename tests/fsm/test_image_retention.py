@@ -108,20 +108,16 @@ def test_command_of_format_5_still_keeps_images_of_ended_allocations() -> None:
     assert machine.state.images.keys() == set(digests[3:])
 
 
-@pytest.mark.parametrize(("node_format", "removes_replaced"), [(5, False), (6, True)])
-async def test_cleanup_keeps_replaced_images_while_a_node_has_format_5(
-    node_format: int, removes_replaced: bool
-) -> None:
+async def test_cleanup_removes_replaced_and_unused_images() -> None:
     machine, digests = deploy_versions("mill.built")
     assert not machine.submit(make_push_command("mill.built:unused", "never deployed"))
-    nodes = {name: replace(node, format=node_format) for name, node in machine.state.nodes.items()}
     ledger, replica = memory_ledger()
-    replica.machine.state = replace(machine.state, nodes=nodes, index=0)
+    replica.machine.state = replace(machine.state, index=0)
     removed = {
         image.digest
         for image in await remove_expired_images(ledger, NORMAL_RETENTION, ledger.clock.wall_ms())
     }
-    assert removed == {"never deployed", *(digests[:3] if removes_replaced else ())}
+    assert removed == {"never deployed", *digests[:3]}
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from reconciler.executor.storage.image_and_repository_replication import (
     plan_replica_placement,
     rank_nodes_for_image_replica,
 )
-from reconciler.executor.storage.image_pruning import PRUNE_MIN_FORMAT, remove_expired_images
+from reconciler.executor.storage.image_pruning import remove_expired_images
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply import apply
 from reconciler.fsm.apply_helpers import CommandRejectedError, DuplicateRequest
@@ -31,6 +31,7 @@ from reconciler.fsm.images import (
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployFailure, ServiceChange, Task, TaskChange
 from reconciler.language.spec import ImageBuildSpec, TaskSpec
+from reconciler.versioned_structs import FORMAT
 from tests.fsm.helpers import make_push_command
 from tests.fsm.machine import make_cluster, make_service
 from tests.support.fake_replica import memory_ledger
@@ -68,6 +69,7 @@ def make_register_command(number: int) -> c.RegisterNode:
         agent="a:2",
         cpu_milli=1000,
         memory_bytes=1 << 30,
+        format=FORMAT,
     )
 
 
@@ -306,12 +308,7 @@ def test_finished_build_sets_only_the_missing_digests_of_its_image() -> None:
         assert [change.digest for change in after] == ["built", "pinned", "", "", ""]
 
 
-@pytest.mark.parametrize(
-    ("node_format", "removed"), [(PRUNE_MIN_FORMAT, ["one"]), (PRUNE_MIN_FORMAT - 1, [])]
-)
-async def test_image_of_an_ended_container_is_pruned_only_if_no_node_is_too_old(
-    node_format: int, removed: list[str]
-) -> None:
+async def test_image_of_an_ended_container_is_pruned() -> None:
     machine = make_cluster(nodes=1)
     machine.deploy(make_service())
     assert not machine.submit(make_push_command("web", "one"))
@@ -320,12 +317,11 @@ async def test_image_of_an_ended_container_is_pruned_only_if_no_node_is_too_old(
     replica.machine.state = replace(
         machine.state,
         index=0,
-        nodes={"node-1": replace(machine.state.nodes["node-1"], format=node_format)},
         allocations={alloc.id: replace(alloc, status="stopped", live=False, digest="one")},
     )
     images = await remove_expired_images(ledger, NORMAL_RETENTION, ledger.clock.wall_ms())
-    assert [image.digest for image in images] == removed
-    assert ledger.state.images.keys() == {"one"} - set(removed)
+    assert [image.digest for image in images] == ["one"]
+    assert not ledger.state.images
 
 
 async def test_image_that_is_pushed_again_during_a_prune_is_not_reported_as_removed() -> None:

@@ -12,6 +12,7 @@ from reconciler.fsm.apply_tokens import MAX_SIGN_INS_PER_USER
 from reconciler.fsm.codec import decode_state_snapshot, encode_state_snapshot
 from reconciler.fsm.events import ClusterEventData
 from reconciler.fsm.state_records import DeployFailure, EncryptedClusterCa, Token
+from reconciler.versioned_structs import FORMAT
 from tests.fsm.machine import FsmDriver, make_cluster, make_service
 
 HOUR_MS = 3_600_000
@@ -45,6 +46,7 @@ def make_join_command(token: str, name: str = "m-1", key: str = "a", ip: str = "
         log=f"{ip}:4401",
         cpu_milli=1_000,
         memory_bytes=1_000_000_000,
+        format=FORMAT,
     )
 
 
@@ -238,7 +240,14 @@ def test_command_for_unknown_node_reports_its_name(command: c.AnyCommand) -> Non
 def test_reregistered_node_keeps_raft_address_and_drain() -> None:
     machine = make_cluster()
     register = c.RegisterNode(
-        name="node-1", number=1, api="a:1", agent="a:2", cpu_milli=1, memory_bytes=1, log="a:3"
+        name="node-1",
+        number=1,
+        api="a:1",
+        agent="a:2",
+        cpu_milli=1,
+        memory_bytes=1,
+        log="a:3",
+        format=FORMAT,
     )
     machine.submit(c.DrainNode("node-1"))
     assert not machine.submit(register)

@@ -14,6 +14,7 @@ from reconciler.fsm.apply_helpers import CommandRejectedError
 from reconciler.fsm.codec import LogEntry
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import RefUpdate, Source
+from reconciler.versioned_structs import FORMAT
 
 FIRST_COMMIT, SECOND_COMMIT = "1" * 40, "2" * 40
 
@@ -106,6 +107,7 @@ def test_repository_copy_on_draining_node_is_replaced_before_removal() -> None:
             agent="a:2",
             cpu_milli=1000,
             memory_bytes=1 << 30,
+            format=FORMAT,
         )
         for number in (1, 2, 3)
     ]

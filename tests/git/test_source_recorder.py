@@ -1,4 +1,4 @@
-"""What a poll records about a source, also while an old node is in the cluster."""
+"""What a poll records about a source."""
 
 from __future__ import annotations
 
@@ -14,7 +14,6 @@ from reconciler.plan.releases.sync_requests import SyncOptions
 from tests.executor.leader.reported_release import ReportedRelease
 from tests.plan.watched_release import NEW, NEXT, OLD, RUNNING
 
-OLD_NODE = {"node-1.format": 7, "state.format": 7}
 SUSPENDED = {"source.status": "suspended", "source.reason": "freeze"}
 FAILURE = RecordSourcePoll(name="prod", status="failing", reason="invalid", head=NEXT)
 
@@ -28,8 +27,6 @@ def create_recorder(edits):
     ("edits", "is_suspending", "status", "reason"),
     [
         ({}, True, "failing", "invalid"),
-        (OLD_NODE, False, "failing", "invalid"),
-        (OLD_NODE | {"source.reason": "d-1"}, True, "suspended", ""),
         (SUSPENDED, False, "suspended", "freeze"),
         (SUSPENDED | {"source.head": NEXT}, False, "suspended", "freeze"),
     ],
@@ -44,9 +41,8 @@ async def test_result_never_replaces_the_only_record_of_a_suspension(
     assert (NEXT in recorder.source.rejected) == (status == "failing")
 
 
-@pytest.mark.parametrize("edits", [{}, OLD_NODE])
-async def test_request_waits_for_a_fetch_and_ends_with_the_next_commit(edits):
-    recorder, _ = create_recorder(edits)
+async def test_request_waits_for_a_fetch_and_ends_with_the_next_commit():
+    recorder, _ = create_recorder({})
     await recorder.add_request(SyncOptions(forced=True))
     await recorder.bind_requests(recorder.source, "")
     for _ in range(2):

@@ -26,6 +26,7 @@ from reconciler.language.spec import HealthCheckSpec, ServiceSpec, encode_canoni
 from reconciler.ledger.replicated_state import Ledger, StateMachine
 from reconciler.raft.async_replica import RaftMember, RaftReplica, RaftSettings
 from reconciler.util.clock import RealClock
+from reconciler.versioned_structs import FORMAT
 from tests.raft.certificates import ThrowawayCa
 from tests.raft.cluster import free_members
 
@@ -70,6 +71,7 @@ class DeployHistoryDriver:
                 log="127.0.0.1:3",
                 cpu_milli=4_000,
                 memory_bytes=8_000_000_000,
+                format=FORMAT,
             )
         )
 

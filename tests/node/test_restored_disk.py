@@ -13,8 +13,13 @@ from reconciler.fsm.state_records import Allocation, Node, VolumeRecord
 from reconciler.fsm.statuses import AllocStatus
 from reconciler.node.restored_disk import check_for_old_volumes, has_forgotten_allocs
 from reconciler.raft.disk_and_quorum_recovery import OLD_DISK_MARKER_FILE
+from reconciler.versioned_structs import FORMAT
 
-NODES = {"node-2": Node(name="node-2", number=2, api="", agent="", cpu_milli=1, memory_bytes=1)}
+NODES = {
+    "node-2": Node(
+        name="node-2", number=2, api="", agent="", cpu_milli=1, memory_bytes=1, format=FORMAT
+    )
+}
 VOLUMES = {"db": VolumeRecord(name="db", node="node-2", folder="db.1", has_data=True)}
 
 

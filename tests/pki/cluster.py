@@ -27,6 +27,7 @@ from reconciler.pki.certificates import (
     write_identity,
 )
 from reconciler.raft.settings_and_members import RaftMember
+from reconciler.versioned_structs import FORMAT
 from tests.executor.world import MemoryImages, MemoryRuntime, SteppedClock
 from tests.support.fake_replica import memory_ledger
 from tests.support.ports import free_port
@@ -84,6 +85,7 @@ class PkiCluster:
                     cpu_milli=4000,
                     memory_bytes=4_000_000_000,
                     log=f"{HOST}:{free_port()}",
+                    format=FORMAT,
                 )
             )
 

@@ -28,6 +28,7 @@ from reconciler.ledger.replicated_state import Ledger, StateHistory, StateMachin
 from reconciler.pki.certificates import CsrSigner, load_identity
 from reconciler.raft.async_replica import RaftMember, RaftReplica, RaftSettings, RaftTimings
 from reconciler.util.clock import RealClock
+from reconciler.versioned_structs import FORMAT
 from tests.executor.world import MemoryImages, MemoryRuntime
 from tests.pki.cluster import HOST, TEST_CLUSTER_KEY
 
@@ -127,6 +128,7 @@ class ListeningNode:
                     agent=f"{HOST}:2",
                     cpu_milli=1,
                     memory_bytes=1,
+                    format=FORMAT,
                 )
             )
 

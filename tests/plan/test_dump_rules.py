@@ -23,7 +23,6 @@ MIGRATING = RUNNING | {
     "deploy.started_ms": 200,
     "deploy.waiting_since_ms": 200,
 }
-MIGRATING |= {f"node-{n}.format": migrations_and_dumps.DUMP_WAIT_FORMAT for n in (1, 2, 3)}
 
 
 def with_backup(spec):
@@ -76,7 +75,6 @@ def test_earlier_migration_goes_first_unless_it_needs_the_backup(fields, deploy,
         ({}, {"kind": "restore"}, False),
         ({"deploy.waiting_since_ms": 201}, {}, False),
         ({"deploy.waiting_since_ms": 0}, {}, False),
-        ({"node-1.format": migrations_and_dumps.DUMP_WAIT_FORMAT - 1}, {}, False),
     ],
 )
 def test_scheduled_dump_gives_way_once_after_two_minutes(edits, fields, expected):

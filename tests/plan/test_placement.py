@@ -16,11 +16,19 @@ from reconciler.plan.placement import (
     select_replicas_to_keep,
 )
 from reconciler.plan.resource_reservations import ADDRESSES_PER_NODE, NodeReservation
+from reconciler.versioned_structs import FORMAT
 
 
 def make_node(name: str, cpu: int = 1000, memory: int = 1000, status: str = "ready") -> Node:
     return Node(
-        name=name, number=1, api="", agent="", cpu_milli=cpu, memory_bytes=memory, status=status
+        name=name,
+        number=1,
+        api="",
+        agent="",
+        cpu_milli=cpu,
+        memory_bytes=memory,
+        status=status,
+        format=FORMAT,
     )
 
 

@@ -216,18 +216,16 @@ BUILD = ImageName("built", "files", 10, BuildInputs())
 
 
 @pytest.mark.parametrize(
-    ("names", "node_format", "count"),
+    ("names", "count"),
     [
-        ((BUILD,), 19, 0),
-        ((), 19, 0),
-        ((replace(BUILD, inputs=None),), 19, 1),
-        ((replace(BUILD, inputs=None),), 5, 0),
-        ((replace(BUILD, inputs=BuildInputs(downloads=True)),), 19, 1),
+        ((BUILD,), 0),
+        ((), 0),
+        ((replace(BUILD, inputs=None),), 1),
+        ((replace(BUILD, inputs=BuildInputs(downloads=True)),), 1),
     ],
 )
-def test_downloads_and_unrecorded_base_images_may_have_changed(names, node_format, count):
-    formats = {f"{node}.format": node_format for node in STATE.nodes}
-    state = edit_release(formats | {"state.images": {"older": replace(OLDER, names=names)}})
+def test_downloads_and_unrecorded_base_images_may_have_changed(names, count):
+    state = edit_release({"state.images": {"older": replace(OLDER, names=names)}})
     assert len(list(rebuild_decisions._iter_unchecked_inputs(TAGGED, "older", state))) == count
 
 

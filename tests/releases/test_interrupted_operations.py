@@ -10,11 +10,9 @@ import httpx
 import pytest
 
 from reconciler.errors import MillError, NotFound
-from reconciler.executor.leader import builds
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import DeployFailure, DeployTrigger
 from reconciler.node.node_server import NodeServer
-from reconciler.versioned_structs import FORMAT
 from tests.releases.ordinary_stack import Stack, running_stack
 from tests.releases.small_stack import FORGE, SMALL_STACK, push
 
@@ -90,17 +88,6 @@ def test_wait_fails_if_the_watch_outlasts_its_timeout(stack: Stack) -> None:
     result = stack.reader.run("mill git wait prod --watch --timeout 1s")
     assert result.code != 0
     assert "is still being watched after 1s" in result.stderr
-
-
-def test_node_that_would_ignore_no_cache_does_not_build(
-    stack: Stack, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    # The nodes pass admission and are too old for the build, as after a downgrade in between.
-    monkeypatch.setattr(builds, "BUILD_INPUTS_FORMAT", FORMAT + 1)
-    stack.reader.run("mill git sync prod --no-cache")
-    reason = "cannot be built with --no-cache: upgrade mill on node-"
-    stack.wait_until(lambda: stack.builds or reason in str(stack.show()), "the build is decided")
-    assert not stack.builds
 
 
 def test_build_context_of_a_removed_source_is_not_read(stack: Stack) -> None:

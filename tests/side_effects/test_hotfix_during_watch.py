@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from reconciler.executor.agent.container_runtime_interface import ContainerExit
-from reconciler.fsm.commands import RegisterNode
 from tests.releases.forge import SOPS_FILES
 from tests.releases.runtime import FIRST_KEY, OTHER_KEY
 from tests.side_effects.outside import Registry, running_cluster
@@ -204,22 +203,6 @@ def test_watch_ends_if_its_rollback_would_harm_the_hotfix(
     output = hotfix(world, "api:v2 → api:h1", hotfixed)
     assert "ends the watch" in output
     assert f"because it changes {reason}" in output
-
-
-def test_watch_ends_while_an_older_node_could_become_the_leader(world: World) -> None:
-    release(world)
-    ledger = world.cluster.processes[world.cluster.log.leader].node.ledger
-    older = RegisterNode(
-        name="older",
-        number=9,
-        api="127.0.0.1:9",
-        agent="127.0.0.1:9",
-        cpu_milli=1,
-        memory_bytes=1,
-        format=13,
-    )
-    world.cluster.loop.run(ledger.propose_command(older))
-    assert "ends the watch" in hotfix(world, "api:v2 → api:h1")
 
 
 def test_second_hotfix_takes_only_its_own_service_out_of_the_watch(world):

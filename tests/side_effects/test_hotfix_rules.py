@@ -18,7 +18,7 @@ from reconciler.executor.checkout_listings import (
     pack_listing,
 )
 from reconciler.fsm.codec import decode_log_entry
-from reconciler.fsm.commands import BeginDrill, RegisterNode, RestoreState
+from reconciler.fsm.commands import BeginDrill, RestoreState
 from reconciler.oci.build_context import FILE_MODE, MAX_CONTEXT_FILES
 from reconciler.versioned_structs import min_data_format_version_for
 from tests.releases.forge import FORGE_URL
@@ -466,23 +466,8 @@ def test_listing_of_the_largest_build_context_fits_in_a_request() -> None:
     assert len(pack_listing(CheckoutListing(index_files(entries)))) < MAX_LISTING_BYTES
 
 
-def test_hold_is_refused_without_a_source_or_with_an_older_node(shop: Shop) -> None:
+def test_hold_is_refused_without_a_source(shop: Shop) -> None:
     assert "belong to no git source" in shop.run("mill deploy ../alarm.mill --hold", may_fail=True)
-    ledger = shop.cluster.processes[shop.cluster.log.leader].node.ledger
-    older = RegisterNode(
-        name="node-4",
-        number=4,
-        api="127.0.0.1:1",
-        agent="127.0.0.1:2",
-        cpu_milli=1,
-        memory_bytes=1,
-        format=13,
-        version="0.13.0",
-    )
-    shop.cluster.loop.run(ledger.propose_command(older))
-    shop.write({"shop/cart.py": "fixed"})
-    assert "node-4 runs mill 0.13.0" in shop.run("mill deploy --hold", may_fail=True)
-    assert not shop.list_hotfixed()
 
 
 def test_plan_of_the_commit_with_the_fix_has_no_hotfix_warnings(shop):

@@ -351,7 +351,7 @@ def test_fix_can_replace_a_rollback_while_files_cannot_be_listed(
         assert repo.list_images("web")[0].endswith("-fixed")
 
 
-@pytest.mark.parametrize("doubt", ["", "older node", "lost image", "older client"])
+@pytest.mark.parametrize("doubt", ["", "lost image", "older client"])
 def test_image_is_built_in_any_doubt(repo: Monorepo, doubt: str) -> None:
     node = repo.cluster.processes[repo.cluster.log.leader].node
     state = node.ledger.state
@@ -360,10 +360,7 @@ def test_image_is_built_in_any_doubt(repo: Monorepo, doubt: str) -> None:
     context = LocalBuildContext(directory, ["api/Dockerfile"])
     files = {"api.mill": (directory / "api.mill").read_bytes(), "./": context.content_hash.encode()}
     listings = list_build_contexts({str(directory): context}, files)
-    if doubt == "older node":
-        older = replace(state.nodes["node-3"], format=17)
-        state = replace(state, nodes=state.nodes | {"node-3": older})
-    elif doubt == "lost image":
+    if doubt == "lost image":
         images = {digest: replace(image, nodes=()) for digest, image in state.images.items()}
         state = replace(state, images=images)
     elif doubt == "older client":

@@ -25,8 +25,6 @@ from reconciler.executor.rpc.messages import (
     CancelBackupJobRequest,
     VolumeRestoreRequest,
 )
-from reconciler.fsm.commands import RegisterNode
-from reconciler.versioned_structs import copy_shared_fields
 from tests.releases.cluster import ADMIN_TOKEN, PEERS, NodeProcess, send_request
 from tests.side_effects.migrating_apps import HEALTH, WIKI, AppWorld, _MigratingRuntime
 
@@ -311,19 +309,6 @@ def test_drain_moves_the_other_volumes_after_a_cancel(apps: AppWorld) -> None:
     follow(apps, DrainNode(node, shutdown="volumes=pages"))
     apps.cluster.wait(5)
     assert "pages: move" not in apps.mill("status")
-
-
-def test_cancel_and_keep_daily_need_all_nodes_upgraded(apps: AppWorld) -> None:
-    install_with_backup(apps)
-    assert apps.state.format <= 17
-    apps.cluster.power_off("node-3")
-    fields = copy_shared_fields(apps.state.nodes["node-3"], RegisterNode) | {"format": 17}
-    ledger = apps.cluster.processes[apps.cluster.log.leader].node.ledger
-    apps.cluster.loop.run(ledger.propose_command(RegisterNode(**fields)))
-    follow(apps, RestoreVolume("pages"))
-    apps.change("keep = 1", "keep_daily = 3")
-    for command in ("volume cancel pages", "deploy"):
-        assert "upgrade first: node-3" in apps.mill(command, 6)
 
 
 def test_cancelled_seeding_of_a_preview_starts_again_only_on_request(apps: AppWorld) -> None:

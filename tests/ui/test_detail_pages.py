@@ -100,8 +100,7 @@ async def add_receiver(sample: SampleCluster) -> None:
 
 @pytest.mark.slow
 async def test_log_page_merges_services_and_filters_by_pattern_and_time() -> None:
-    # With format 5 the API filters the lines itself; the fake agents cannot.
-    async with running_cluster(2, format=5) as cluster:
+    async with running_cluster(2) as cluster:
         await complete_deploy(cluster, "service web\nservice worker")
         for second, name in enumerate(("worker", "web")):
             (alloc,) = cluster.nodes[0].state.active_allocs_of_service(name)

@@ -34,7 +34,6 @@ ROOTS = (
     messages.AgentRequest,
     messages.AgentReport,
     messages.LogRequest,
-    messages.LegacyLogLine,
     messages.ExecSessionRequest,
     exec_session_frames.ControlFrame,
     requests.JoinRequest,

@@ -13,7 +13,7 @@ from tests.upgrade.helpers import find_differences
 
 pytestmark = pytest.mark.stored_data
 RECORDINGS = sorted(Path(__file__).parent.glob("*/messages.json"))
-RETIRED_LOG_EVENTS = {"nat_cache_not_loaded", "ended_connections_not_closed"}
+RETIRED_LOG_EVENTS = {"secret_not_deleted"}
 """Events whose cause no longer exists."""
 
 
@@ -30,6 +30,8 @@ def test_released_names_are_unchanged(
     released = json.loads(recording.read_text())[section]
     assert released
     released = {name: released[name] for name in released.keys() - RETIRED_LOG_EVENTS}
+    if section == "rpcs":  # every supported peer requests blocks of lines
+        released["mill.agent.v1.Agent/Logs"]["response"].pop("struct", None)
     assert list(find_differences(released, current[section], section)) == []
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import typing
 from pathlib import Path
 
 import msgspec
@@ -17,13 +16,13 @@ from tests.upgrade.helpers import RELEASES
 pytestmark = pytest.mark.stored_data
 CURRENT_SHAPES = shapes.describe_shapes()
 STRUCTS_BY_NAME = {shapes.recorded_name(kind): kind for kind in shapes.reachable_structs()}
+RETIRED_STRUCTS = {"executor.LogLine"}
+"""Structs that were never stored, and that no supported peer sends or requests."""
 
 
 def load_released_shapes(version: str) -> dict[str, shapes.Shape]:
-    return typing.cast(
-        dict[str, shapes.Shape],
-        json.loads((Path(__file__).parent / version / "shapes.json").read_text()),
-    )
+    released = json.loads((Path(__file__).parent / version / "shapes.json").read_text())
+    return {name: shape for name, shape in released.items() if name not in RETIRED_STRUCTS}
 
 
 @pytest.mark.parametrize("version", RELEASES)
@@ -97,8 +96,7 @@ def _check_new_field(
         assert not config.array_like, f"older nodes refuse {name}, whatever it says"
 
 
-def test_renamed_spec_field_keeps_its_released_hash_and_attribute() -> None:
+def test_renamed_spec_field_keeps_its_released_hash() -> None:
     alias = PreviewOriginalName("x", "a")
     spec = TaskSpec(name="a-x", image="a:1", hostname="h", preview_alias=alias)
     assert spec_hash(spec) == "3f788d208ba5607fb5cabe935e66bde409bb486ccf55d3b43f24c853c7d81a11"
-    assert spec.guise is alias

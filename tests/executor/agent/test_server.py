@@ -35,7 +35,6 @@ from reconciler.executor.rpc.messages import (
     encode,
 )
 from reconciler.executor.rpc.peer_client import (
-    LOGS_RPC,
     LocalRpcDispatcher,
     PeerClient,
     RpcHandlers,
@@ -94,9 +93,7 @@ async def _wait_until_started(node: Node, alloc: str) -> None:
             await asyncio.sleep(0.01)
 
 
-async def test_logs_are_sent_in_blocks_or_as_single_lines_to_older_node(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_logs_are_sent_in_blocks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     timestamp_format = "2026-01-31T12:00:00.00000{}Z"
     log_text = "".join(
         f"{timestamp_format.format(number)} {text}\n"
@@ -111,17 +108,6 @@ async def test_logs_are_sent_in_blocks_or_as_single_lines_to_older_node(
             ("mill", "9 s behind"),
             ("stderr", "c"),
         ]
-        async with _credentials(w).create_channel(w.nodes["node-1"].address, "node-1") as channel:
-            older = channel.unary_stream(
-                f"/{AGENT_SERVICE}/{LOGS_RPC.name}",
-                request_serializer=encode,
-                response_deserializer=msgspec.msgpack.decode,
-            )
-            responses = [item async for item in older(LogRequest(alloc="web-1"))]
-    assert responses == [
-        {"ts": timestamp_format.format(0), "stream": "stdout", "line": "a\tb"},
-        {"ts": timestamp_format.format(2), "stream": "stderr", "line": "c"},
-    ]
 
 
 async def test_leader_sends_nothing_in_response_to_heartbeats(

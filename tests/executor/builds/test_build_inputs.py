@@ -9,7 +9,6 @@ from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.image_build_inputs import secrets_newer_than_build_cache
 from reconciler.fsm.images import BaseImage, BuildInputs, strip_cluster_registry_prefix
-from reconciler.fsm.node_versions import OutdatedNodeError
 from reconciler.fsm.state_records import DeployTrigger, PinnedSecretVersion
 from tests.executor.admission_harness import AdmissionHarness
 
@@ -99,17 +98,3 @@ async def test_no_cache_builds_an_image_that_exists(harness: AdmissionHarness) -
     )
     assert [spec.name for spec in admitted.unbuilt_specs] == ["web"]
     assert admitted.start.warnings == ()
-
-
-async def test_new_build_options_are_rejected_while_a_node_is_older(
-    harness: AdmissionHarness,
-) -> None:
-    state = harness.cluster.state
-    state = replace(state, nodes=state.nodes | {"node-2": replace(state.nodes["node-2"], format=5)})
-    assert (await harness.admission.admit(state, deploy_request())).unbuilt_specs
-    for new in (
-        deploy_request(origin=replace(GIT_ORIGIN, no_cache=True)),
-        deploy_request('dockerfile = "../file"'),
-    ):
-        with pytest.raises(OutdatedNodeError, match="node-2 runs mill"):
-            await harness.admission.admit(state, new)

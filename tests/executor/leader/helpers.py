@@ -2,13 +2,24 @@
 
 from __future__ import annotations
 
+import msgspec
 from msgspec.structs import replace
 
-from reconciler.executor.leader.admission.deploy_commands import AdmittedDeploy
+from reconciler.executor.leader.admission.deploy_commands import (
+    AdmittedDeploy,
+    build_store_spec_commands,
+)
 from reconciler.executor.rpc.messages import ProbeConfig
 from reconciler.fsm import commands as c
+from reconciler.fsm.commands import StartDeploy
 from reconciler.fsm.state_records import Deploy, DeployTrigger, ServiceChange, Source
-from reconciler.language.spec import ServiceSpec, encode_canonical_spec, spec_hash
+from reconciler.language.spec import (
+    ServiceSpec,
+    decode_service_spec,
+    decode_task_spec,
+    encode_canonical_spec,
+    spec_hash,
+)
 from reconciler.plan.deploy_plan import make_deploy_plan
 from reconciler.plan.diff import DesiredService
 from tests.executor.admission_harness import AdmissionHarness
@@ -55,12 +66,18 @@ async def start_planned_deploy(w: ExecutorCluster, spec: ServiceSpec) -> str:
 COMMIT = DeployTrigger(kind="git", source="shop", commit="1" * 40)
 
 
-def set_node_format(harness: AdmissionHarness, number: int) -> None:
-    """Set the format version of all nodes."""
-    state = harness.cluster.state
-    harness.cluster.state = replace(
-        state, nodes={name: replace(node, format=number) for name, node in state.nodes.items()}
-    )
+async def deploy_without_field(
+    harness: AdmissionHarness, spec_field: str, text: str, **fields: object
+) -> None:
+    """Deploy a manifest as a version did whose specs lacked `spec_field`."""
+    admitted = await harness.admit(text, **fields)
+    start = msgspec.msgpack.encode(admitted.start)
+    for store in admitted.store_commands:
+        decode = decode_task_spec if store.kind == "task" else decode_service_spec
+        spec = replace(decode(store.data), **{spec_field: ""})
+        start = start.replace(store.spec_hash.encode(), spec_hash(spec).encode())
+        harness.cluster.submit(*build_store_spec_commands(spec_hash(spec), spec))
+    harness.cluster.run_deploy(msgspec.msgpack.decode(start, type=StartDeploy))
 
 
 HTTP_PROBE = ProbeConfig(kind="http", path="/health")

@@ -4,7 +4,7 @@ from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import DeployTrigger, ReleaseGates, Source
 from tests.executor.admission_harness import AdmissionHarness
-from tests.executor.leader.built_images import admit_built, set_format
+from tests.executor.leader.built_images import admit_built
 
 BUILT = 'build { args { MODE = "${var.mode}" } }'
 GATES = ReleaseGates(after="staging")
@@ -29,7 +29,6 @@ def commit(source: str, number: int, image: str = BUILT, mode: str = "fast") -> 
 
 
 def add_sources(harness: AdmissionHarness, gates: ReleaseGates | None = GATES) -> None:
-    set_format(harness, 7)
     for source in (
         Source(name="staging", url="file:///app", environment="staging"),
         Source(name="prod", url="file:///app", gates=gates),

@@ -14,6 +14,7 @@ from reconciler.language.spec import encode_canonical_spec, spec_hash
 from reconciler.ledger.replicated_state import MAX_CACHED_STATES, Ledger, StateHistory, StateMachine
 from reconciler.raft.async_replica import RaftReplica
 from reconciler.util.clock import FakeClock
+from reconciler.versioned_structs import FORMAT
 from tests.fsm.machine import make_service
 from tests.raft.cluster import ReplicaCluster
 from tests.support.wait import wait_until
@@ -96,6 +97,7 @@ async def test_state_at_each_index_matches_recorded_state(tmp_path: Path) -> Non
                 agent="a:2",
                 cpu_milli=4000,
                 memory_bytes=8_000_000_000,
+                format=FORMAT,
             )
         )
         for number in range(30):
@@ -135,6 +137,7 @@ async def test_index_before_oldest_retained_is_not_found(tmp_path: Path) -> None
                 agent="a:2",
                 cpu_milli=4000,
                 memory_bytes=8_000_000_000,
+                format=FORMAT,
             )
         )
         for number in range(40):

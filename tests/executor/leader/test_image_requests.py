@@ -7,6 +7,7 @@ from pathlib import Path
 
 from reconciler.executor.leader.agent_connections import AgentConnection
 from reconciler.executor.rpc.messages import Heartbeat, NodeInventory, PullRequest
+from reconciler.versioned_structs import FORMAT
 from tests.executor.world import SteppedClock, service, task, virtual_time_world
 
 
@@ -28,7 +29,9 @@ async def test_deploys_and_runs_pull_an_image_that_the_node_has_lost(tmp_path: P
 
 def test_removed_image_no_longer_counts_as_a_copy() -> None:
     agent = AgentConnection("node-1", "", SteppedClock(), lambda: None)
-    agent.handle_report(NodeInventory(node="node-1", images=(("a:1", "d1"), ("a:2", "d2"))))
+    agent.handle_report(
+        NodeInventory(node="node-1", images=(("a:1", "d1"), ("a:2", "d2")), format=FORMAT)
+    )
     agent.handle_report(Heartbeat(at_ms=1, removed_digest="d1"))
     assert agent.images == {("a:2", "d2")}
 

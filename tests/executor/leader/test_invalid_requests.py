@@ -18,6 +18,7 @@ from reconciler.executor.leader.nodes.address_change import (
 from reconciler.executor.requests import ConfigureAcmeRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import DeployTrigger
+from reconciler.versioned_structs import FORMAT
 from tests.executor.admission_harness import KEY, AdmissionHarness, service_manifest
 from tests.git.small_cluster import create_single_node_ledger
 
@@ -75,6 +76,7 @@ async def test_invalid_address_change_changes_no_node(caller: str, host: str, me
                 agent=f"127.0.0.{number}:1",
                 cpu_milli=1000,
                 memory_bytes=1 << 30,
+                format=FORMAT,
             )
         )
     nodes = ledger.state.nodes

@@ -22,7 +22,7 @@ from tests.images.registry import PASSWORD, USER, local_registry
 
 
 async def test_only_external_images_are_looked_up_in_registries() -> None:
-    cluster = ApiTestCluster(format=3)
+    cluster = ApiTestCluster()
     await cluster.start(1)
     external_lookups: list[str] = []
 

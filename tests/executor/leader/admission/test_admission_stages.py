@@ -17,6 +17,7 @@ from reconciler.executor.leader.admission.change_requests import (
 from reconciler.executor.leader.admission.source_protection import SourceProtectedError
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
+from reconciler.fsm.node_versions import OLDEST_PEER_FORMAT
 from reconciler.fsm.state_records import DeployTrigger, ReleaseGates
 from reconciler.language.preview_rewriting import PreviewNamespace
 from tests.executor.admission_harness import AdmissionHarness, service_manifest
@@ -27,7 +28,7 @@ pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 def make_manifest(user: int) -> str:
     """Return a manifest that needs format 8, because it has a project."""
-    return 'project = "a"\n' + service_manifest(extra=f'user = "{user}"')
+    return 'project = "a"\n' + service_manifest(extra=f'user = "{user}"\nstop_signal = "SIGINT"')
 
 
 FILES = {"app.mill": make_manifest(3).encode()}
@@ -54,7 +55,7 @@ async def test_every_way_to_deploy_is_refused_by_the_same_authorize(
     await push(harness, "2", make_manifest(2))
     state = harness.cluster.state
     assert (await harness.admission.admit(state, deploy)).start.changes
-    nodes = {name: replace(node, format=7) for name, node in state.nodes.items()}
+    nodes = {name: replace(node, format=OLDEST_PEER_FORMAT) for name, node in state.nodes.items()}
     for admit in (harness.admission.admit, harness.admission.admit_dry_run):
         with pytest.raises(MillError, match="requires a newer version") as caught:
             await admit(replace(state, nodes=nodes), deploy)

@@ -164,13 +164,6 @@ async def test_running_deploy_blocks_overlapping_deploys_but_not_plans(harness: 
     assert other.start.seen == harness.cluster.state.index
     request = DeployRequest(files={"a.mill": service_manifest("api").encode()})
     assert [s.name for s in (await harness.admission.plan(request)).services] == ["api"]
-    nodes = {name: replace(node, format=4) for name, node in harness.cluster.state.nodes.items()}
-    harness.cluster.state = replace(
-        harness.cluster.state, nodes=nodes
-    )  # format 4 supports only one deploy at a time
-    assert (await harness.admit(service_manifest("api"))).start.seen == 0
-    with pytest.raises(ConflictingDeployRunningError):
-        check_no_conflicting_deploy(harness.cluster.state, other.claims)
 
 
 async def test_restart_takes_the_capacity_of_standbys_and_keeps_the_watch(
@@ -224,16 +217,6 @@ async def test_watch_is_ended_only_by_a_related_deploy(harness: AdmissionHarness
         assert watches == spares, text
         is_warned = "ends the watch" in str(started.state.running_deploys()[0].warnings)
         assert is_warned == (len(spares) < 2)
-        # While an older node remains, admission decides, and any named service counts.
-        nodes = {
-            name: with_fields(node, format=9) for name, node in harness.cluster.state.nodes.items()
-        }
-        older = AdmissionHarness(
-            harness.reader,
-            harness.registry,
-            PlanningCluster(with_fields(harness.cluster.state, nodes=nodes)),
-        )
-        assert (await older.admit(text)).start.spares == ((api.id,) if '"web"' in text else spares)
     standbys_before = old_allocs_kept_for_revert(harness.cluster.state, api)
     assert len(standbys_before) == 3
     harness.cluster.submit(
@@ -382,19 +365,6 @@ async def test_rollback_reverts_version_and_keeps_replica_count(harness: Admissi
 
 
 async def test_previous_version_survives_many_scales_and_restarts(harness: AdmissionHarness):
-    for node in harness.cluster.state.nodes.values():
-        harness.cluster.submit(
-            c.RegisterNode(
-                name=node.name,
-                number=node.number,
-                api=node.api,
-                agent=node.agent,
-                log=node.log,
-                cpu_milli=node.cpu_milli,
-                memory_bytes=node.memory_bytes,
-                format=2,
-            )
-        )
     await harness.deploy(service_manifest("web"))
     await harness.deploy(service_manifest("web", extra='  user = "2"'))
     for replicas in (2, 1, 2, 1, 2, 1, 3):

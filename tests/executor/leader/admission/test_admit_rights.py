@@ -9,20 +9,14 @@ from msgspec.structs import replace
 
 from reconciler.errors import Unprocessable
 from reconciler.executor.leader.admission.authorization import ManifestForbiddenError
-from reconciler.executor.leader.admission.authorize_stage import (
-    ALARMS_FORMAT,
-    LOG_EXPORTS_FORMAT,
-    TASKS_FORMAT,
-)
 from reconciler.executor.leader.admission.change_requests import (
     RollbackRequest,
     SourceRollbackRequest,
 )
 from reconciler.executor.leader.admission.token_scope import OutsideTokenScopeError
-from reconciler.executor.leader.container_start_request import EXACT_RESTORE_FORMAT
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
-from reconciler.fsm.node_versions import OutdatedNodeError
+from reconciler.fsm.node_versions import OLDEST_PEER_FORMAT, OutdatedNodeError
 from reconciler.fsm.state_records import DeployTrigger, Preview, Source, WorkloadMoveBetweenSources
 from reconciler.language.preview_rewriting import PreviewNamespace
 from reconciler.language.source_text_and_errors import InvalidManifestError
@@ -118,9 +112,8 @@ async def test_unprivileged_source_keeps_its_privileged_service_but_takes_over_n
 @pytest.mark.parametrize(
     ("setting", "expected"),
     [
-        ('shm_size = "1G"', "shm_size of a"),
-        ('file "/etc/a" { content = "a" }', "file of a"),
-        ("ulimits { nofile = 100 }", "ulimits of a"),
+        ('stop_signal = "SIGINT"', "stop_signal of a"),
+        ("replicas = 3\nmax_unavailable = 1", "max_unavailable of a"),
     ],
 )
 async def test_feature_unsupported_by_older_node_is_reported_by_manifest_name(
@@ -128,40 +121,10 @@ async def test_feature_unsupported_by_older_node_is_reported_by_manifest_name(
 ) -> None:
     text = f'service "a" {{\n image = "{harness.host}/a:v1"\n {setting}\n}}\n'
     state = harness.cluster.state
-    old = {name: replace(node, format=1) for name, node in state.nodes.items()}
+    old = {name: replace(node, format=OLDEST_PEER_FORMAT) for name, node in state.nodes.items()}
     request = DeployRequest(files={"a.mill": text.encode()})
     with pytest.raises(OutdatedNodeError, match=f"{expected} requires a newer version"):
         await harness.admission.admit(replace(state, nodes=old), request)
-
-
-async def test_task_alarm_or_log_export_waits_for_older_nodes(harness: AdmissionHarness) -> None:
-    harness.set_secret("hook", "https://hook.test")
-    state = harness.cluster.state
-    for text, data_format, feature in (
-        (f'task "job" {{ image = "{PINNED}" }}', TASKS_FORMAT, "the task job"),
-        ('alarm "ops" { slack = "hook" }', ALARMS_FORMAT, "the alarm ops"),
-        ('alarm "ops" { slack = "hook"; only = ["release"] }', 15, '"release" in the alarm ops'),
-        (
-            'log_export "out" { url = "https://logs.test" }',
-            LOG_EXPORTS_FORMAT,
-            "the log export out",
-        ),
-    ):
-        old = replace(state.nodes["node-2"], format=data_format - 1)
-        harness.cluster.state = replace(state, nodes=state.nodes | {"node-2": old})
-        with pytest.raises(OutdatedNodeError, match=f"{feature} requires a newer version"):
-            await harness.admit(text, privileged=True)
-
-
-async def test_watch_errors_is_rejected_while_a_node_is_older(harness: AdmissionHarness) -> None:
-    text = (
-        f'service "a" {{ image = "{harness.host}/a:v1"; port = 80; route "a" {{}}; '
-        'watch = "1m"; watch_errors = 5 }'
-    )
-    state = harness.cluster.state
-    state = replace(state, nodes=state.nodes | {"node-2": replace(state.nodes["node-2"], format=5)})
-    with pytest.raises(OutdatedNodeError, match=r"watch_errors of a .* node-2 runs mill"):
-        await harness.admission.admit(state, DeployRequest(files={"a.mill": text.encode()}))
 
 
 async def test_alarm_deploys_by_itself_and_is_denied_to_service_scoped_token(
@@ -199,17 +162,6 @@ async def read_problems(harness: AdmissionHarness, text: str, **fields: object) 
     except InvalidManifestError as error:
         return "\n".join(f"{problem.message}: {problem.hint}" for problem in error.problems)
     return ""
-
-
-async def test_restore_command_beside_dump_waits_for_older_nodes(harness: AdmissionHarness) -> None:
-    state = harness.cluster.state
-    old = replace(state.nodes["node-2"], format=EXACT_RESTORE_FORMAT - 1)
-    harness.cluster.state = replace(state, nodes=state.nodes | {"node-2": old})
-    backup = 'to = "/srv/backups"; dump = "postgres"'
-    await harness.admit(service_manifest(extra=make_volume(backup)), privileged=True)
-    text = service_manifest(extra=make_volume(f'{backup}; restore_command = ["psql"]'))
-    with pytest.raises(OutdatedNodeError, match="`restore_command` beside `dump`"):
-        await harness.admit(text, privileged=True)
 
 
 async def test_only_an_unlimited_source_sends_a_login_to_a_new_registry(

@@ -162,7 +162,7 @@ async def test_plan_before_a_build_reports_only_the_rolled_back_inputs(harness: 
     harness.execute(await harness.admission.admit(harness.cluster.state, request))
     harness.cluster.state = replace(harness.cluster.state, images={})
     harness.cluster.submit(c.ReleaseSourceHold("staging"))
-    for number, names in ((2, ["web-staging"]), (3, [])):
+    for number, names in ((2, ["web-staging", "report-staging"]), (3, [])):
         plan = await harness.admission.plan(replace(commit("staging", number), discard_hotfix=True))
         assert [part.name for part in plan.rolled_back or ()] == names
 

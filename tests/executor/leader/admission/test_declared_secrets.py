@@ -9,7 +9,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from reconciler.errors import MillError, Unavailable, Unprocessable
+from reconciler.errors import Unavailable, Unprocessable
 from reconciler.executor.leader.admission.authorization import ManifestForbiddenError
 from reconciler.executor.leader.admission.deploy_commands import AdmittedDeploy
 from reconciler.executor.leader.container_start_request import image_pull_request_for
@@ -21,7 +21,6 @@ from reconciler.fsm.apply_restore import restore_conflict_reason
 from reconciler.fsm.backup_contents import extract_backup_contents
 from reconciler.fsm.codec import LogEntry
 from reconciler.fsm.declared_secrets import state_with_deploys_secret_versions
-from reconciler.fsm.node_versions import check_all_nodes_support_format
 from reconciler.fsm.secret_encryption import age_key_secret_name, decrypt_secret_value
 from reconciler.fsm.state_records import (
     Allocation,
@@ -39,7 +38,6 @@ from reconciler.pki.age_keys import age_public_key
 from reconciler.plan.diff import outdated_secret_warnings
 from reconciler.plan.plan_json import SecretPlan
 from reconciler.plan.releases.obstacle_effects import VersionAlreadyRolledBackError
-from reconciler.versioned_structs import min_data_format_version_for
 from tests.executor.admission_harness import KEY, AdmissionHarness, decrypt_secret, service_manifest
 from tests.executor.leader.built_images import SAME, build_in_deploy, install
 from tests.executor.leader.source_with_secrets import (
@@ -411,20 +409,6 @@ async def test_age_key_is_kept_in_backups_and_when_the_source_is_added_again(
     harness.cluster.submit(c.CreateSourceAgeKey("shop", b"n" * 12, b"a second request's key"))
     await shop.push(FROM_FILE + WEB, FILES[SECOND])
     assert live_value(harness) == SECOND
-
-
-async def test_older_node_blocks_secret_blocks_but_not_other_commits(
-    harness: AdmissionHarness, shop: SourceUnderTest
-):
-    state = harness.cluster.state
-    old_node = replace(state.nodes["node-2"], format=6, version="0.6.0")
-    harness.cluster.state = replace(state, nodes=state.nodes | {"node-2": old_node})
-    admitted = await shop.admit(OTHER)
-    for command in (*admitted.store_commands, admitted.start):
-        check_all_nodes_support_format(min_data_format_version_for(command), harness.cluster.state)
-    with pytest.raises(MillError, match="node-2") as caught:
-        await shop.admit(GENERATED + WEB)
-    assert "`secret` block" in str(caught.value)
 
 
 @pytest.mark.parametrize("user", ["build", "env"])

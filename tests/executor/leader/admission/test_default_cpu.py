@@ -21,7 +21,7 @@ from reconciler.plan.deploy_plan import InsufficientCapacityError
 from reconciler.plan.drain import find_replacement_node
 from reconciler.plan.resource_reservations import overcommitted_nodes
 from tests.executor.admission_harness import PINNED, AdmissionHarness
-from tests.executor.leader.helpers import COMMIT, set_node_format
+from tests.executor.leader.helpers import COMMIT, deploy_without_field
 from tests.plan.cluster import PlanningCluster, make_service
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -111,11 +111,9 @@ async def test_manifest_from_older_cluster_is_unchanged_after_upgrade(
     small: AdmissionHarness, cpu: str
 ) -> None:
     text = block("web", cpu) + block("report", cpu, 'schedule = "0 3 * * *"', kind="task")
-    set_node_format(small, 7)
-    await small.deploy(text, owner="shop", origin=COMMIT)
+    await deploy_without_field(small, "cpu_origin", text, owner="shop", origin=COMMIT)
     state = small.cluster.state
     assert {spec.cpu_origin for spec in (*state.specs.values(), *state.task_specs.values())} == {""}
-    set_node_format(small, 8)
     for fields in ({}, {"owner": "shop", "origin": COMMIT}):
         start = (await small.admit(text, **fields)).start
         assert (start.changes, start.tasks) == ((), ())

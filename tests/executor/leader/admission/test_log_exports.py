@@ -14,7 +14,6 @@ from reconciler.executor.leader.admission.source_protection import SourceProtect
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_secrets import non_container_secret_users
-from reconciler.fsm.node_versions import OutdatedNodeError
 from reconciler.fsm.project_membership import ProjectSecretOwnership
 from reconciler.fsm.state_records import DeployTrigger, FieldChange, ReleaseGates, Source, Token
 from reconciler.language.preview_rewriting import PreviewNamespace
@@ -213,10 +212,3 @@ async def test_service_with_a_wildcard_route_is_not_taken_for_an_outside_receive
     assert selector.is_selected("web")
     visit = b'T stdout {"path":"/cart","service":"web/1"}\n'
     assert selector.remove_own_requests(visit.replace(b"/cart", b"/v1/logs") + visit) == visit
-
-
-async def test_export_is_rejected_while_a_node_is_older(harness: AdmissionHarness) -> None:
-    state = harness.cluster.state
-    state = replace(state, nodes=state.nodes | {"node-2": replace(state.nodes["node-2"], format=8)})
-    with pytest.raises(OutdatedNodeError, match=r"log export loki .* node-2 runs mill"):
-        await harness.admission.admit(state, DeployRequest(files={"a.mill": EXPORT.encode()}))

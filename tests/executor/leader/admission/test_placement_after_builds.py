@@ -33,7 +33,6 @@ JOINED = {"node-2.since_ms": 55_000}
         pytest.param({"web.scheduled_ms": 55_000}, True, id="replica-moved"),
         pytest.param(JOINED | {"state.deploy_events": {}}, False, id="no-build"),
         pytest.param(JOINED | {"deploy.pulls_begun": True}, False, id="already-pulling"),
-        pytest.param(JOINED | {"node-3.format": 5}, False, id="old-node"),
     ],
 )
 def test_replicas_are_spread_again_after_a_change_during_the_build(edits, is_spread):

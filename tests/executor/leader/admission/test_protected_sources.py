@@ -10,10 +10,7 @@ from reconciler.executor.leader.admission.change_requests import (
     SourceRollbackRequest,
 )
 from reconciler.executor.leader.admission.deploy_commands import AdmittedDeploy
-from reconciler.executor.leader.admission.source_protection import (
-    GATES_FORMAT,
-    SourceProtectedError,
-)
+from reconciler.executor.leader.admission.source_protection import SourceProtectedError
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import (
@@ -31,7 +28,6 @@ from reconciler.language.preview_rewriting import PreviewNamespace
 from reconciler.plan.diff import OwnershipConflictError
 from reconciler.plan.releases.obstacle_effects import list_obstacles_of_error
 from reconciler.plan.tasks import NameConflictError
-from reconciler.versioned_structs import FORMAT
 from tests.executor.admission_harness import PINNED, AdmissionHarness, service_manifest
 from tests.executor.leader.source_with_secrets import (
     FILES,
@@ -397,20 +393,14 @@ async def test_rollback_with_a_hold_keeps_each_running_secret_and_adds_none(
     assert [(pin.name, pin.version) for pin in change.secrets] == [("a", 1), ("b", 1)]
 
 
-async def test_bypass_is_recorded_only_for_a_change_and_if_all_nodes_can_read_it(
+async def test_bypass_is_recorded_only_for_a_change(
     harness: AdmissionHarness,
 ) -> None:
     text = service_manifest() + f'task "job" {{ image = "{PINNED}" }}'
     await commit(harness, "prod", text)
     set_source(harness, "prod", hold=SourceDeployHold(source="prod"))
-    state, changed = harness.cluster.state, text.replace("0.1", "0.2")
-    for data_format, manifest, user in (
-        (FORMAT, text, ""),
-        (GATES_FORMAT, changed, ROOT_TOKEN_ID),
-        (GATES_FORMAT - 1, changed, ""),
-    ):
-        nodes = {name: replace(node, format=data_format) for name, node in state.nodes.items()}
-        harness.cluster.state = replace(state, nodes=nodes)
+    changed = text.replace("0.1", "0.2")
+    for manifest, user in ((text, ""), (changed, ROOT_TOKEN_ID)):
         start = (await harness.admit(manifest, origin=ADMIN)).start
         assert start.origin.gates_bypassed_by == user
         assert ("bypasses the hold" in str(start.warnings)) == (manifest == changed)

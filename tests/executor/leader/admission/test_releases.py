@@ -50,9 +50,7 @@ from reconciler.plan.releases.rollback_targets import (
 )
 from reconciler.plan.releases.rolled_back import images_of_rolled_back_versions
 from reconciler.plan.releases.running import list_workloads_running_release
-from reconciler.versioned_structs import min_data_format_version_for
 from tests.executor.admission_harness import PINNED, AdmissionHarness, service_manifest
-from tests.executor.leader.built_images import set_format
 from tests.executor.leader.release_shop import ADA, WATCHED, YEAR_MS, Shop, app, report, shop
 from tests.executor.leader.source_with_secrets import (
     FILES,
@@ -263,21 +261,6 @@ async def test_only_the_head_of_a_source_may_be_decrypted_for_a_plan(shop: Shop)
     assert not is_commit_on_source_branch(shop.state, replace(source, require_signed="k"), head)
 
 
-async def test_commands_stay_readable_for_older_nodes(shop: Shop):
-    set_format(shop.harness, 7)
-    for user in range(7):
-        await shop.release(user)
-    rollback = await shop.harness.admission.admit(
-        shop.state, SourceRollbackRequest("shop", "", ADA)
-    )
-    shop.revert()
-    await shop.forget_old_history()
-    assert min_data_format_version_for(rollback.start).format <= 7
-    assert shop.state.format <= 7
-    trim = trim_history_command(shop.state, shop.state.time_ms + YEAR_MS)
-    assert min_data_format_version_for(trim).format <= 7
-
-
 async def test_version_that_failed_its_deploy_stays_out_after_a_trim(shop: Shop):
     await shop.release(1)
     shop.fail(await shop.start(app(2), FILES[FIRST]))
@@ -294,22 +277,25 @@ async def test_failed_secret_stays_out_if_its_commit_also_adopted_a_hotfix(shop:
         await shop.release(2, SECOND, worker=2)
 
 
-@pytest.mark.parametrize(("data_format", "user"), [(12, 1), (13, 2)])
-async def test_rollback_skips_a_discarded_hotfix(shop: Shop, data_format: int, user: int):
-    """Only format 13 can tell a discard from a commit that also changes the service."""
-    set_format(shop.harness, data_format)
+@pytest.mark.parametrize(("is_recorded", "user"), [(False, 1), (True, 2)])
+async def test_rollback_skips_a_discarded_hotfix(shop: Shop, is_recorded: bool, user: int):
+    """Only the record can tell a discard from a commit that also changes the service."""
     await shop.release(1, worker=9)
     await shop.release(1)
     await shop.harness.deploy(service_manifest("worker", extra='user = "7"'))
-    discard = await shop.push(app(1, worker=user), FILES[FIRST], discards=("worker",))
-    assert min_data_format_version_for(discard.start).format <= data_format
+    await shop.push(app(1, worker=user), FILES[FIRST], discards=("worker",))
+    if not is_recorded:  # as before 0.13.0
+        deploys = {
+            key: replace(item, inputs=item.inputs and replace(item.inputs, discarded=()))
+            for key, item in shop.state.deploys.items()
+        }
+        shop.harness.cluster.state = replace(shop.state, deploys=deploys)
     await shop.roll_back()
     assert shop.state.live_spec("worker").user == ("9" if user == 1 else "1")
 
 
 async def test_hold_of_an_earlier_version_that_dropped_a_kept_hotfix_keeps_its_state(shop: Shop):
     """0.12.0 returned to a commit without the hotfix that the commit had kept."""
-    set_format(shop.harness, 12)
     first = await shop.release(1)
     await shop.harness.deploy(service_manifest("worker", extra='user = "7"'))
     second = await shop.release(2)
@@ -318,7 +304,6 @@ async def test_hold_of_an_earlier_version_that_dropped_a_kept_hotfix_keeps_its_s
     state, shop.harness.cluster.state = shop.state, replace(shop.state, deploys=commits)
     await shop.roll_back()
     shop.harness.cluster.state = replace(shop.state, deploys=state.deploys | shop.state.deploys)
-    set_format(shop.harness, 13)
     history = find_release_history(shop.state, "shop")
     assert (history.live.commit, history.live.hotfixed) == (second, [])
     assert shop.state.sources["shop"].hold.commit == second
@@ -494,20 +479,16 @@ async def test_undone_rollback_leaves_an_unrelated_applied_commit(shop: Shop, ro
     assert list_source_corrections(shop.state, source) == []
 
 
-@pytest.mark.parametrize("data_format", [2, 9])
-async def test_commit_deploys_while_an_older_node_remains(shop: Shop, data_format: int):
-    set_format(shop.harness, data_format)
-    for user in (1, 2):
-        tasks = report(user) if data_format > 2 else ""
-        admitted = await shop.push(service_manifest(extra=f'user = "{user}"') + tasks)
-        assert min_data_format_version_for(admitted.start).format <= data_format
-
-
 async def test_revert_leaves_the_hotfix_of_a_workload_that_its_deploy_did_not_change(shop: Shop):
-    set_format(shop.harness, 13)  # later, a hotfix of the watched task ends the watch
     for user in (1, 2):
         await shop.push(app(user) + report(user), FILES[FIRST])
+    [watched] = shop.state.deploys_in_post_deploy_watch()
     await shop.harness.deploy(service_manifest("worker", extra='user = "7"') + report(7))
+    shop.harness.cluster.state = replace(  # before 0.14.0, a task's hotfix did not end the watch
+        shop.state,
+        deploys=shop.state.deploys | {watched.id: watched},
+        oldest_watched_deploy_id=watched.id,
+    )
     shop.revert()
     live = find_release_history(shop.state, "shop").live
     assert live.hotfixed == ["worker"]
@@ -683,12 +664,13 @@ async def test_failed_version_stays_out_after_a_hotfix_with_it_is_reverted(shop:
 
 
 async def test_rollback_that_names_no_release_returns_to_its_commit_and_no_hotfix(shop: Shop):
-    set_format(shop.harness, 7)
     await shop.push(service_manifest())
     first = find_release_history(shop.state, "shop").live
     await shop.harness.deploy(service_manifest(extra='user = "7"'))
     await shop.push(service_manifest(extra='user = "2"'))
-    await shop.roll_back(first.commit)
+    request = SourceRollbackRequest("shop", first.commit, ADA)
+    start = (await shop.harness.admission.admit(shop.state, request)).start
+    shop.harness.cluster.run_deploy(replace(start, hold=replace(start.hold, release="")))
     assert find_release_history(shop.state, "shop").live.id == first.id
 
 

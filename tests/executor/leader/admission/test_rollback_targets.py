@@ -11,9 +11,7 @@ from reconciler.executor.leader.admission.change_requests import RollbackRequest
 from reconciler.executor.leader.admission.rollbacks import check_request_not_overtaken
 from reconciler.fsm import commands as c
 from reconciler.plan.releases.history import find_release_history
-from reconciler.plan.releases.rollback_targets import find_origin_of_automatic_rollback
 from tests.executor.admission_harness import service_manifest
-from tests.executor.leader.built_images import set_format
 from tests.executor.leader.release_shop import ADA, Shop, app, shop  # noqa: F401
 from tests.executor.leader.source_with_secrets import FIRST, SECOND, USES_KEY, live_value
 
@@ -83,14 +81,6 @@ async def test_commit_that_was_undone_by_the_watch_of_another_has_not_failed(sho
     shop.revert()
     await shop.release(3, worker=3)
     await assert_rollbacks_go_through(shop, "1 2", "1 1")
-
-
-async def test_automatic_rollback_records_no_commit_while_an_older_node_remains(shop: Shop):
-    set_format(shop.harness, 7)
-    for user in (1, 2):
-        await shop.release(user)
-    [watched] = shop.state.deploys_in_post_deploy_watch()
-    assert find_origin_of_automatic_rollback(shop.state, watched) is None
 
 
 async def test_discarded_hotfix_is_skipped_but_a_commit_with_its_version_is_not(shop: Shop):

@@ -10,7 +10,6 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.apply_deploys import RETAINED_REVISIONS, count_deploy_changes
 from reconciler.fsm.state_records import Deploy, DeployTrigger, Source
 from reconciler.plan.releases.rollback_targets import find_service_rollback_target
-from reconciler.versioned_structs import FORMAT
 from tests.executor.admission_harness import AdmissionHarness
 from tests.executor.leader.built_images import (
     NEW,
@@ -62,21 +61,11 @@ async def test_commit_with_same_image_and_more_replicas_starts_only_those(
     assert [bool(slot.keep) for slot in deploy.changes[0].slots] == [True, False, False]
 
 
-@pytest.mark.parametrize(
-    ("setting", "digest", "format_"),
-    [("", NEW, FORMAT), ('command = ["other"]', SAME, FORMAT), ("", SAME, 5)],
-)
-async def test_commit_with_other_image_or_setting_or_old_node_is_deployed_in_full(
-    harness: AdmissionHarness, setting: str, digest: str, format_: int
+@pytest.mark.parametrize(("setting", "digest"), [("", NEW), ('command = ["other"]', SAME)])
+async def test_commit_with_other_image_or_setting_is_deployed_in_full(
+    harness: AdmissionHarness, setting: str, digest: str
 ) -> None:
     await install(harness, commit("f1", "", 'run = "before"'))
-    harness.cluster.state = replace(
-        harness.cluster.state,
-        nodes={
-            name: replace(node, format=format_)
-            for name, node in harness.cluster.state.nodes.items()
-        },
-    )
     deploy = await build_in_deploy(
         harness, commit("f2", setting, f'run = "before"\n{setting}'), digest
     )

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from reconciler.executor.leader.alloc_status import describe_container_exit
 from reconciler.executor.rpc.messages import AllocReport
 from tests.executor.admission_harness import AdmissionHarness, service_manifest
-from tests.executor.leader.helpers import COMMIT, set_node_format
+from tests.executor.leader.helpers import COMMIT, deploy_without_field
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -22,9 +22,7 @@ def live_seccomp(harness: AdmissionHarness, name: str = "web") -> str:
 async def test_existing_service_gets_seccomp_profile_with_its_next_containers(
     harness: AdmissionHarness,
 ) -> None:
-    set_node_format(harness, 4)
-    await harness.deploy(service_manifest())
-    set_node_format(harness, 5)
+    await deploy_without_field(harness, "seccomp", service_manifest())
     assert live_seccomp(harness) == ""
     assert (await harness.admit(service_manifest())).start.changes == ()
     await harness.deploy(service_manifest(extra="replicas = 2"))
@@ -42,9 +40,7 @@ async def test_existing_service_gets_seccomp_profile_with_its_next_containers(
 
 
 async def test_commit_from_before_seccomp_profile_keeps_hotfix(harness: AdmissionHarness) -> None:
-    set_node_format(harness, 4)
-    await harness.deploy(service_manifest(), owner="shop", origin=COMMIT)
-    set_node_format(harness, 5)
+    await deploy_without_field(harness, "seccomp", service_manifest(), owner="shop", origin=COMMIT)
     await harness.deploy(service_manifest(extra='user = "1"'))
     assert live_seccomp(harness) == "default"
     assert (

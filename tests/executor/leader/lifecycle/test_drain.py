@@ -14,6 +14,7 @@ from reconciler.executor.requests import NodeDrainProgress
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import ReplicaSlot
 from reconciler.ledger.replicated_state import ProposalRejectedError, StateMachine
+from reconciler.versioned_structs import FORMAT
 from tests.executor.drain_helpers import (
     DRAIN_TIMEOUT_MS,
     deploy_baseline,
@@ -100,6 +101,7 @@ async def test_drain_warns_without_capacity_and_continues_once_available(tmp_pat
                             agent=w.nodes["node-1"].address,
                             cpu_milli=8_000,
                             memory_bytes=4_000_000_000,
+                            format=FORMAT,
                         )
                     )
 

@@ -11,13 +11,7 @@ from msgspec.structs import replace
 from reconciler.executor.leader.deploy.pipeline import DeployPipeline
 from reconciler.executor.leader.deploy.stage_context import DeployContext
 from reconciler.executor.leader.lifecycle.post_deploy_watch import PostDeployWatchController
-from reconciler.fsm.commands import (
-    EndDeployWatch,
-    EndRollback,
-    RollBackDeploy,
-    SetAllocStatus,
-    SetPendingRevert,
-)
+from reconciler.fsm.commands import EndDeployWatch, EndRollback, RollBackDeploy, SetAllocStatus
 from reconciler.fsm.state_records import DeployFailure, PendingRevert, ServiceChange
 from reconciler.language.spec import spec_hash
 from reconciler.plan.watches import make_watch_carry
@@ -107,9 +101,8 @@ def with_later_deploy(edits):
     [
         RUNNING | {"deploy.committed": True},
         with_later_deploy({"deploy.changes": (ServiceChange(service="db", action="remove"),)}),
-        {"node-3.format": SetPendingRevert.__since__ - 1},
     ],
-    ids=["old containers are stopping", "unrelated deploy", "older node"],
+    ids=["old containers are stopping", "unrelated deploy"],
 )
 async def test_rollback_to_a_healthy_standby_is_immediate(edits):
     deploy = await watch_for_a_second(ReportedRelease(FAILED | edits))

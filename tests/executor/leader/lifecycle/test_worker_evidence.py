@@ -21,7 +21,6 @@ from reconciler.fsm.state_records import (
     StackRecord,
     WorkerExcuses,
 )
-from reconciler.versioned_structs import FORMAT
 from tests.executor.leader.reported_release import ReportedRelease
 from tests.plan.watched_release import ALLOCS, DEPLOY, WATCH_MS, edit_release
 
@@ -111,7 +110,6 @@ def test_three_unexcused_failures_fail_the_watch(edits, fails):
         FAULT,
         FAILING,
         DB_LOST | {"deploy.watched_workers": ()},
-        DB_LOST | {"node-1.format": 1, "state.format": 1},
         excused(OPEN) | FAULT,
         excused(OPEN) | {"node-2.agent.connected": False},
         excused(ENDED) | FAULT | FAILING,
@@ -192,9 +190,7 @@ def test_depends_on_is_advised_only_for_a_service_that_the_worker_waited_for(fai
 
 @pytest.mark.parametrize(("passed", "fails"), [(False, True), (True, False), (None, False)])
 def test_final_probe_of_an_unhealthy_worker_counts_only_if_it_fails(passed, fails):
-    release = ReportedRelease(
-        {"worker.failures": 2, "worker.report.healthy": False, "node-2.agent.format": FORMAT}
-    )
+    release = ReportedRelease({"worker.failures": 2, "worker.report.healthy": False})
     evidence = WatchEvidence(release.ledger, release.agents)
     agent = release.agents["node-2"]
 

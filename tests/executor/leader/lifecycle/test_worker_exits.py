@@ -17,7 +17,6 @@ from reconciler.executor.agent.container_runtime_interface import ContainerExit
 from reconciler.executor.agent.health_probes import ProbeTarget, ResourceLimitViolationCounts
 from reconciler.executor.leader.lifecycle.container_fault_events import RECORD_INTERVAL_S
 from reconciler.executor.rpc.messages import StartRequest
-from reconciler.fsm import commands as c
 from reconciler.fsm.events import ClusterEventData
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import PLANNED_EXIT_REASON
@@ -25,7 +24,6 @@ from reconciler.plan.rollout_strategy import find_alloc_failed_after_deploy
 from tests.executor.world import (
     ExecutorCluster,
     MemoryRuntime,
-    Node,
     service,
     slow_start_service,
     task,
@@ -200,29 +198,16 @@ async def test_task_that_exits_with_0_after_an_oom_kill_succeeds_with_an_alarm(
         assert "code 0, after a process in it was killed: out of memory" in alarm.summary
 
 
-@pytest.mark.parametrize(("code", "node_format", "events"), [(143, 6, 0), (137, 6, 1), (137, 5, 0)])
-async def test_stop_is_recorded_only_if_it_needs_sigkill_and_all_nodes_read_the_event(
-    tmp_path: Path, kernel: LimitCountingRuntime, code: int, node_format: int, events: int
+@pytest.mark.parametrize(("code", "events"), [(143, 0), (137, 1)])
+async def test_stop_is_recorded_only_if_it_needs_sigkill(
+    tmp_path: Path, kernel: LimitCountingRuntime, code: int, events: int
 ) -> None:
     kernel.stop_code = code
     async with one_node(tmp_path, kernel) as w:
         await w.has_ended(await w.deploy(service("web")))
         (alloc,) = w.containers()
         await w.deploy(service("web", user="7"))
-        w.nodes["node-2"] = Node("node-2", tmp_path / "node-2", "", None, w.ledger)  # never up
-        await w.ledger.propose_command(
-            c.RegisterNode(
-                name="node-2",
-                number=2,
-                api="127.0.0.1:1",
-                agent="",
-                cpu_milli=1,
-                memory_bytes=1,
-                format=node_format,
-            )
-        )
         state = await w.until(lambda s: s.allocations[alloc].status == "stopped")
-        del w.nodes["node-2"]
         assert len(notes(state, "stop_killed")) == events
         assert alarms(w) == set()
 

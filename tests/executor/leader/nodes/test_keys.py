@@ -16,6 +16,7 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.apply_nodes import hash_node_public_keys
 from reconciler.fsm.node_versions import LOCAL_VERSION
 from reconciler.util.clock import FakeClock
+from reconciler.versioned_structs import FORMAT
 from tests.executor.virtual_time import enable_virtual_time
 from tests.support.fake_replica import memory_ledger
 
@@ -66,7 +67,7 @@ async def test_older_cluster_enables_encryption_a_day_after_last_upgrade() -> No
     try:
         async with asyncio.timeout(30):
             for name in NAMES:
-                agents[name].handle_report(NodeInventory(node=name))
+                agents[name].handle_report(NodeInventory(node=name, format=FORMAT))
             send_heartbeat("node-1")
             for _ in range(10):
                 await asyncio.sleep(0)

@@ -7,12 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.errors import MillError
 from reconciler.executor.leader.nodes.device_inventory import NodeDeviceRecorder
-from reconciler.fsm import commands as c
 from reconciler.language.spec import Device
 from reconciler.plan.placement_constraints import NoEligibleNodeError, check_placement_constraints
-from reconciler.versioned_structs import copy_shared_fields, min_data_format_version_for
 from tests.executor.leader.helpers import start_planned_deploy
 from tests.executor.world import service, virtual_time_world
 
@@ -32,13 +29,3 @@ async def test_service_runs_only_where_its_device_is_reported(tmp_path: Path) ->
         w.nodes["node-3"].cdi_devices = ()
         await w.ledger.wait_until(lambda state: not state.eligible_nodes(SPEC))
         recorder.cancel()
-
-
-async def test_cdi_names_are_rejected_while_an_older_node_is_in_the_cluster(tmp_path: Path) -> None:
-    assert min_data_format_version_for(SPEC).format == 6
-    async with virtual_time_world(tmp_path) as w:
-        await w.ledger.propose_command(c.SetNodeDevices("node-3", (GPU,)))
-        fields = copy_shared_fields(w.ledger.state.nodes["node-2"], c.RegisterNode, "format")
-        await w.ledger.propose_command(c.RegisterNode(format=5, **fields))
-        with pytest.raises(MillError, match="node-2"):
-            await start_planned_deploy(w, SPEC)

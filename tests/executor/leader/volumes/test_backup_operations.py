@@ -20,7 +20,6 @@ from reconciler.executor.leader.volumes.recovery_operations import (
 from reconciler.executor.rpc.messages import BackupJobReport
 from reconciler.executor.rpc.peer_client import BACKUP_JOB_RPC, PeerClient
 from reconciler.fsm import commands as c
-from reconciler.fsm.apply_backups import STORE_HISTORY_FORMAT
 from reconciler.fsm.state_records import IMAGES_BACKUP_KEY, BackupSnapshot, Preview, VolumeRecovery
 from reconciler.language.spec import EnvironmentAlias, EnvVar, SecretRef, Volume, VolumeBackupSpec
 from reconciler.plan.backups import NO_STORE_MESSAGE
@@ -359,9 +358,6 @@ async def test_store_is_spared_from_pruning_only_if_it_had_backups_before_the_ch
         spared, read_only = await set_store("/a")
         assert "nothing in it is pruned" in spared
         assert read_only == "restores will work, but backups will fail: read-only"
-        node = replace(w.ledger.state.nodes["node-1"], format=STORE_HISTORY_FORMAT - 1)
-        w.replica.machine.state = replace(w.ledger.state, nodes={"node-1": node})
-        assert await set_store("/b") == (read_only,), "an old node could not read the record"
 
 
 async def test_volume_that_is_only_declared_or_that_no_service_uses_can_be_restored(

@@ -143,14 +143,7 @@ def test_full_store_raises_alarm_and_is_retried_after_an_hour(cluster: PlanningC
     assert next_job(cluster), "at once, where a person has made room"
 
 
-def test_no_image_job_starts_during_deploy_or_with_older_node(cluster: PlanningCluster) -> None:
-    cluster.submit(
-        c.RegisterNode(
-            name="node-4", number=4, api="", agent="", cpu_milli=1, memory_bytes=1, format=4
-        )
-    )
-    assert next_job(cluster) is None
-    cluster.submit(c.RemoveNode("node-4"))
+def test_no_image_job_starts_during_deploy(cluster: PlanningCluster) -> None:
     plan = cluster.plan(make_service("new"))
     cluster.submit(
         c.StoreSpec(plan.changes[0].spec_hash, 0, 1, encode_canonical_spec(make_service("new")))
