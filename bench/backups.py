@@ -18,6 +18,7 @@ import time
 from pathlib import Path
 
 from bench.figures import Baseline, Figure, rounds, run_benchmark
+from reconciler.api.calls.backups import BackUpVolume, SetBackupStore
 from reconciler.api.types.volumes import SetBackupStoreRequest
 from reconciler.executor.rpc.messages import VolumeBackupRequest
 from tests.end_to_end.conftest import EndToEndCluster, run_cluster
@@ -97,7 +98,7 @@ async def time_longest_request(cluster: EndToEndCluster) -> float:
     changing = asyncio.create_task(change_files())
     try:
         async with cluster.client() as client, time_requests(cluster) as durations:
-            await run_volume_job(client, "backup", "files")
+            await run_volume_job(client, BackUpVolume("files"))
     finally:
         changing.cancel()
     return max(durations)
@@ -106,8 +107,10 @@ async def time_longest_request(cluster: EndToEndCluster) -> float:
 async def deploy_with_store(cluster: EndToEndCluster, location: str, key: str) -> None:
     await cluster.deploy(MANIFEST)
     async with cluster.client() as client:
-        await client.set_store(SetBackupStoreRequest(location=location, key=key))
-        await run_volume_job(client, "backup", "files")  # the one that follows a change of store
+        await client.call(SetBackupStore(SetBackupStoreRequest(location=location, key=key)))
+        await run_volume_job(
+            client, BackUpVolume("files")
+        )  # the one that follows a change of store
 
 
 async def measure_requests(directory: Path) -> None:

@@ -16,6 +16,7 @@ from threading import Event
 
 from bench.figures import Baseline, Figure, in_turns, rounds, run_benchmark
 from bench.idle_pool import MANIFEST, find_longest_gap_s, log_in, read_until_ready
+from reconciler.api.calls.services import ShowService
 from reconciler.node.config import load_node_config
 from tests.end_to_end.conftest import EndToEndCluster, run_cluster
 from tests.end_to_end.service_callers import ServiceCaller
@@ -95,7 +96,7 @@ async def main() -> None:
         ):
             await time_deploy(cluster, MANIFEST)
             layout = load_node_config(cluster.dev.data_dir / "node-1/node.json").network_layout
-            (app,) = (await client.service("app")).allocations
+            (app,) = (await client.call(ShowService("app"))).allocations
             caller = await asyncio.to_thread(ServiceCaller.resolve, layout, app.id, "db.mill", 5432)
             is_deployed = Event()
             is_deployed.set()

@@ -10,8 +10,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from bench.ctr_baseline import BASE_WORKLOADS, READY_AFTER_MS, CtrClient, Workload, small_workloads
+from reconciler.api.calls.secrets import SetSecret
 from reconciler.api.client import Client, DeployOptions
 from reconciler.api.sse import DeployEvent
+from reconciler.api.types.rows import SetSecretRequest
 from reconciler.dev.cluster import DevCluster, DevClusterOptions
 from reconciler.executor.containerd.daemon import daemon_paths
 from tests.support.ports import free_base_port
@@ -102,7 +104,9 @@ async def benchmark_cluster(
                 await ctr.pull(f"{registry}/{image}")
             addresses = [dev.api_url(name) for name in dev.node_names]
             async with Client(addresses, bootstrap.token) as client:
-                await client.set_secret("db.url", "postgres://db.example.com/app")
+                await client.call(
+                    SetSecret("db.url", SetSecretRequest("postgres://db.example.com/app"))
+                )
                 mill = DeployTimer(client, registry)
                 # Four services per node, so that each pulls both images.
                 everywhere = (

@@ -12,6 +12,8 @@ from datetime import datetime
 from pathlib import Path
 
 from bench.figures import COUNT, Figure, rounds, run_benchmark
+from reconciler.api.calls.cluster import ShowStatus
+from reconciler.api.calls.deploys import ListDeploys
 from tests.end_to_end.conftest import eventually, run_cluster
 from tests.end_to_end.load import TWO_CLIENTS, generate_load
 from tests.images.build import publish_demo_images
@@ -65,14 +67,14 @@ async def main() -> None:
             ):
 
                 async def is_rolled_back() -> bool:
-                    newest = (await client.deploys(limit=1)).deploys[0]
+                    newest = (await client.call(ListDeploys(limit=1))).deploys[0]
                     return newest.origin.kind == "watch" and newest.outcome == "deployed"
 
                 async def time_rollback(manifest: str) -> float:
                     await cluster.deploy(manifest)
-                    (watch,) = (await client.status()).watches
+                    (watch,) = (await client.call(ShowStatus())).watches
                     await eventually(is_rolled_back)
-                    rollback = (await client.deploys(limit=1)).deploys[0]
+                    rollback = (await client.call(ListDeploys(limit=1))).deploys[0]
                     switched_at = parse_time(watch.until) - WATCH_S
                     return parse_time(rollback.started_at) + rollback.elapsed - switched_at
 

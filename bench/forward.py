@@ -16,6 +16,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 from bench.figures import Baseline, Figure, in_turns, rounds, run_benchmark
+from reconciler.api.calls.services import ShowService
 from tests.end_to_end.conftest import run_cluster
 from tests.end_to_end.port_forward import push_busybox, run_forward
 from tests.images.registry import local_registry
@@ -130,7 +131,7 @@ async def compare(directory: Path, registry: str) -> None:
         steps = await cluster.deploy(MANIFEST.format(**commands))
         assert steps[-1][0] == "done", steps[-1]
         async with cluster.client() as client:
-            (allocation,) = (await client.service("box")).allocations
+            (allocation,) = (await client.call(ShowService("box"))).allocations
         address = cluster.dev.api_url(
             next(name for name in cluster.dev.node_names if name != allocation.node)
         )

@@ -19,6 +19,7 @@ from pathlib import Path
 from bench.ctr_baseline import CtrClient, small_workloads
 from bench.deploy_timer import DeployTimer, benchmark_cluster
 from bench.figures import Baseline, Figure, rounds, run_benchmark
+from reconciler.api.calls.sources import AddSource, ListSources, SetPreviews
 from reconciler.api.types.sources import AddSourceRequest, ConfigurePreviewsRequest
 from tests.end_to_end.conftest import eventually
 from tests.git.git_fixtures import GitServer, GitWorkTree, git
@@ -58,22 +59,29 @@ async def add_projects(
         for branch in PREVIEW_BRANCHES:
             git(repository.directory, "branch", branch)
         url = forge.url(repository)
-        await client.add_source(AddSourceRequest(name=name, url=url))
-        await client.add_source(
-            AddSourceRequest(
-                name=f"{name}-staging",
-                url=url,
-                environment="staging",
-                environment_host=f"{name}.staging.example.com",
+        await client.call(AddSource(AddSourceRequest(name=name, url=url)))
+        await client.call(
+            AddSource(
+                AddSourceRequest(
+                    name=f"{name}-staging",
+                    url=url,
+                    environment="staging",
+                    environment_host=f"{name}.staging.example.com",
+                )
             )
         )
-        await client.set_previews(
-            name, ConfigurePreviewsRequest(host=f"*.{name}.preview.example.com", room=100)
+        await client.call(
+            SetPreviews(
+                name, ConfigurePreviewsRequest(host=f"*.{name}.preview.example.com", room=100)
+            )
         )
         stacks = (number + 1) * STACKS_PER_PROJECT
 
         async def is_deployed(stacks: int = stacks) -> bool:
-            return sum(bool(row.applied) for row in (await client.sources()).sources) == stacks
+            return (
+                sum(bool(row.applied) for row in (await client.call(ListSources())).sources)
+                == stacks
+            )
 
         await eventually(is_deployed, PROJECT_TIMEOUT_S)
         print(f"{stacks * services} containers are running in projects", flush=True)

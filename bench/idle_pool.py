@@ -17,6 +17,8 @@ from pathlib import Path
 from threading import Event
 
 from bench.figures import Baseline, Figure, in_turns, rounds, run_benchmark
+from reconciler.api.calls.deploys import RestartServices
+from reconciler.api.calls.services import ShowService
 from reconciler.net.netns import create_socket_in_namespace
 from reconciler.node.config import load_node_config
 from tests.end_to_end.conftest import run_cluster
@@ -98,11 +100,13 @@ async def compare(directory: Path, registry: str) -> None:
         assert steps[-1][0] == "done", steps[-1]
         layout = load_node_config(cluster.dev.data_dir / "node-1" / "node.json").network_layout
         async with cluster.client() as client:
-            (app,) = (await client.service("app")).allocations
+            (app,) = (await client.call(ShowService("app"))).allocations
             caller = await asyncio.to_thread(ServiceCaller.resolve, layout, app.id, "db.mill", 5432)
 
             async def restart() -> None:
-                events = [event async for event in client.restart("db")]
+                events = [
+                    event async for event in client.start_deploy(RestartServices("db", wait=True))
+                ]
                 assert events[-1].step.outcome == "deployed", events[-1]
 
             for number in rounds():

@@ -24,6 +24,14 @@ from bench.ctr_baseline import READY_AFTER_MS
 from bench.figures import MIN_ROUNDS, Baseline, Figure, rounds, run_benchmark
 from bench.processes import Cost, list_children, read_total_cpu_s
 from bench.push_to_response import MANIFEST, generate_files
+from reconciler.api.calls.sources import (
+    AddSource,
+    DisablePreviews,
+    ListSources,
+    RemoveSource,
+    SetPreviews,
+    SyncSource,
+)
 from reconciler.api.client import Client
 from reconciler.api.types.sources import AddSourceRequest, ConfigurePreviewsRequest
 from reconciler.git.reader.reader_messages import SendBuildContext
@@ -117,7 +125,7 @@ class Benchmark(NamedTuple):
         previews = ConfigurePreviewsRequest(
             host=f"*.{name}.example.org", branches=("feature",), room=100
         )
-        await self.client.set_previews(name, previews)
+        await self.client.call(SetPreviews(name, previews))
 
         async def push() -> float:
             before_bytes, commit = self.forge.sent_bytes, app.push()
@@ -128,14 +136,18 @@ class Benchmark(NamedTuple):
         await push()
         for _ in _rounds_for(count):
             figure.record(await push())
-        await self.client.end_previews(name)
+        await self.client.call(DisablePreviews(name))
         for source in (name, staging):
-            await self.client.remove_source(source)
+            await self.client.call(RemoveSource(source))
 
     async def add_source(self, app: App, name: str, poll: str = "1h", **options: str) -> None:
         url, path = self.forge.url(app.repository), f"/{app.prefix}"
-        await self.client.add_source(
-            AddSourceRequest(name=name, url=url, branch=app.name, path=path, poll=poll, **options)
+        await self.client.call(
+            AddSource(
+                AddSourceRequest(
+                    name=name, url=url, branch=app.name, path=path, poll=poll, **options
+                )
+            )
         )
         await self._wait_until_applied(git(app.repository.directory, "rev-parse", app.name), 1)
 
@@ -145,7 +157,7 @@ class Benchmark(NamedTuple):
         async with httpx.AsyncClient(trust_env=False, headers={"host": host}) as http:
             before_cpu_s, started_at = read_total_cpu_s(), time.monotonic()
             async with asyncio.timeout(DEPLOY_TIMEOUT_S):
-                await self.client.sync_source(app.name)
+                await self.client.call(SyncSource(app.name))
                 while f"version={app.version}" not in (await http.get(url)).text:
                     await asyncio.sleep(POLL_INTERVAL_S)
             elapsed_s = time.monotonic() - started_at
@@ -155,7 +167,7 @@ class Benchmark(NamedTuple):
     async def _wait_until_applied(self, commit: str, source_count: int) -> None:
         async with asyncio.timeout(DEPLOY_TIMEOUT_S):
             while True:
-                rows = (await self.client.sources()).sources
+                rows = (await self.client.call(ListSources())).sources
                 assert not any(row.status in ("failing", "unreachable") for row in rows), rows
                 if sum(row.applied == commit for row in rows) >= source_count:
                     return

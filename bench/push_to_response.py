@@ -26,6 +26,7 @@ import httpx
 from bench.ctr_baseline import NAMESPACE, READY_AFTER_MS, CtrClient, Workload
 from bench.figures import Baseline, Figure, rounds, run_benchmark
 from bench.processes import Cost, read_process_tree, read_total_cpu_s
+from reconciler.api.calls.sources import AddSource
 from reconciler.api.types.sources import AddSourceRequest
 from reconciler.buildkitd.compiler import ensure_compiled
 from reconciler.executor.builds.buildkit import LAYER_COMPRESSION_LEVEL
@@ -270,7 +271,7 @@ class PushDeployedApp(NamedTuple):
         clone, name = await app.create_clone(directory), directory.name
         (directory / "app.mill").write_text(MANIFEST.format(name=name))
         async with cluster.client() as client:
-            await client.add_source(AddSourceRequest(name=name, url=f"mill://{name}"))
+            await client.call(AddSource(AddSourceRequest(name=name, url=f"mill://{name}")))
         return cls(cluster, app, clone, name)
 
     async def push(self, version: str) -> Cost:

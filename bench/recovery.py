@@ -18,6 +18,7 @@ import time
 from pathlib import Path
 
 from bench.figures import Baseline, Figure, rounds, run_benchmark
+from reconciler.api.calls.backups import SetBackupStore, ShowBackupStore
 from reconciler.api.types.volumes import SetBackupStoreRequest
 from tests.end_to_end.conftest import EndToEndCluster, eventually, run_cluster
 from tests.images.build import publish_demo_images
@@ -85,13 +86,15 @@ async def create_backups(directory: Path, registry: str) -> str:
         for number in range(FILES):
             (volume / str(number)).write_bytes(os.urandom(FILE_BYTES))
         (directory / "store").mkdir()
-        await client.set_store(
-            SetBackupStoreRequest(location=str(directory / "store"), password=PASSWORD)
+        await client.call(
+            SetBackupStore(
+                SetBackupStoreRequest(location=str(directory / "store"), password=PASSWORD)
+            )
         )
         await time_mill(cluster, "volume", "backup", "files")
 
         async def is_backed_up() -> bool:
-            return (await client.store()).cluster_backup is not None
+            return (await client.call(ShowBackupStore())).cluster_backup is not None
 
         await eventually(is_backed_up)
         return hash_files(volume)

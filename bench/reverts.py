@@ -11,6 +11,7 @@ import tempfile
 from pathlib import Path
 
 from bench.figures import COUNT, Figure, rounds, run_benchmark
+from reconciler.api.calls.deploys import ListDeploys
 from tests.end_to_end.conftest import EndToEndCluster, eventually, run_cluster
 from tests.end_to_end.load import generate_load
 from tests.images.build import publish_demo_images
@@ -46,7 +47,7 @@ async def deploy_until_reverted(cluster: EndToEndCluster, manifest: str) -> None
     async with cluster.client() as client:
 
         async def is_reverted() -> bool:
-            newest = (await client.deploys(limit=1)).deploys[0]
+            newest = (await client.call(ListDeploys(limit=1))).deploys[0]
             return newest.origin.kind == "watch" and newest.outcome == "deployed"
 
         await eventually(is_reverted)

@@ -18,6 +18,7 @@ from pathlib import Path
 
 from bench import nat_floor
 from bench.figures import COUNT, Baseline, Figure, in_turns, rounds, run_benchmark
+from reconciler.api.calls.services import ShowService
 from reconciler.net.netns import run_in_namespace
 from reconciler.node.config import load_node_config
 from tests.end_to_end.conftest import run_cluster
@@ -99,8 +100,8 @@ async def compare(directory: Path, registry: str, program: Path) -> None:
         steps = await cluster.deploy(MANIFEST)
         assert steps[-1][0] == "done", steps[-1]
         async with cluster.client() as client:
-            (server,) = (await client.service("echo")).allocations
-            callers = (await client.service("caller")).allocations
+            (server,) = (await client.call(ShowService("echo"))).allocations
+            callers = (await client.call(ShowService("caller"))).allocations
         layouts = {
             node: load_node_config(cluster.dev.data_dir / node / "node.json").network_layout
             for node in {alloc.node for alloc in callers}

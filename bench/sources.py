@@ -20,6 +20,8 @@ import httpx
 
 from bench.figures import Figure, rounds, run_benchmark
 from bench.processes import cpu_s, list_children, measure_extra_core_percent
+from reconciler.api.calls.deploys import ListDeploys
+from reconciler.api.calls.sources import AddSource, ListSources, ShowSource
 from reconciler.api.client import Client
 from reconciler.api.types.sources import AddSourceRequest
 from tests.end_to_end.conftest import EndToEndCluster, eventually, run_cluster
@@ -64,7 +66,9 @@ async def _measure_webhook_delay(
     cluster: EndToEndCluster, client: Client, app: GitWorkTree, url: str
 ) -> None:
     app.commit({"app.mill": _manifest(cluster.registry, "first")})
-    secret = str((await client.add_source(AddSourceRequest(name="app", url=url))).webhook_secret)
+    secret = str(
+        (await client.call(AddSource(AddSourceRequest(name="app", url=url)))).webhook_secret
+    )
     await _wait_for_deploy(client, app.head())
     for number in rounds():
         commit = app.commit({"app.mill": _manifest(cluster.registry, number)})
@@ -77,10 +81,10 @@ async def _add_idle_sources(client: Client, forge: GitServer, repositories: Path
     for number in range(IDLE_SOURCES):
         repository = GitWorkTree(repositories / f"r{number}")
         repository.commit({"README": "nothing to run"})
-        await client.add_source(AddSourceRequest(name=f"r{number}", url=forge.url(repository)))
+        await client.call(AddSource(AddSourceRequest(name=f"r{number}", url=forge.url(repository))))
 
     async def all_seen() -> bool:
-        return all(row.head for row in (await client.sources()).sources)
+        return all(row.head for row in (await client.call(ListSources())).sources)
 
     await eventually(all_seen, 300.0)
 
@@ -113,10 +117,10 @@ async def _wait_for_deploy(client: Client, commit: str) -> float:
     """Wait until a commit is deployed, and return the Unix time at which its deploy started."""
 
     async def is_applied() -> bool:
-        return (await client.source("app")).applied == commit
+        return (await client.call(ShowSource("app"))).applied == commit
 
     await eventually(is_applied)
-    newest = (await client.deploys(limit=1)).deploys[0]
+    newest = (await client.call(ListDeploys(limit=1))).deploys[0]
     return datetime.fromisoformat(newest.started_at).timestamp()
 
 

@@ -12,6 +12,7 @@ import httpx
 import pytest
 from msgspec.structs import force_setattr, replace
 
+from reconciler.api.calls.exec_sessions import OpenExecSession
 from reconciler.api.client import Client
 from reconciler.api.server import audit, audit_log
 from reconciler.api.server.audit_log import AuditLog, AuditQuery
@@ -114,7 +115,7 @@ async def test_exec_session_is_audited_with_its_command(two_nodes: ApiTestCluste
     (alloc,) = two_nodes.nodes[0].state.allocations
     async with (
         Client([two_nodes.nodes[1].url], TOKENS["admin"], why="it hangs") as client,
-        client.open_exec_session(alloc, [("command", "ls"), ("command", "-l")]),
+        client.open_session(OpenExecSession(alloc, command=("ls", "-l"))),
     ):
         (record,) = await fetch_audit_records(two_nodes, 1)
     assert (record["name"], record["detail"], record["why"]) == (alloc, "ls -l", "it hangs")

@@ -8,6 +8,8 @@ import httpx
 import pytest
 from msgspec.structs import replace
 
+from reconciler.api.calls.backups import DownloadClusterBackup, RestoreClusterFromFile
+from reconciler.api.calls.cluster import ShowStatus
 from reconciler.api.client import Client
 from reconciler.api.client.connection import RequestRejectedError
 from tests.api.cluster import TOKENS, ApiTestCluster, complete_deploy
@@ -138,13 +140,16 @@ async def test_client_creates_and_restores_a_backup(
 ) -> None:
     await populate_cluster(cluster, api)
     async with Client([cluster.nodes[0].url], TOKENS["admin"]) as client:
-        data = await client.backup(PASSPHRASE)
+        data = await client.download(DownloadClusterBackup(PASSPHRASE))
         index = cluster.nodes[0].state.index
-        assert (await client.status(at=index)).index == index
+        assert (await client.call(ShowStatus(at=index))).index == index
         with pytest.raises(RequestRejectedError, match="an empty cluster"):
-            await client.restore(data, PASSPHRASE)
+            await client.call(RestoreClusterFromFile(data, PASSPHRASE))
     async with Client([empty_cluster.nodes[0].url], TOKENS["admin"]) as client:
-        assert (await client.restore(data, PASSPHRASE)).services == ("api", "web")
+        assert (await client.call(RestoreClusterFromFile(data, PASSPHRASE))).services == (
+            "api",
+            "web",
+        )
 
 
 async def test_container_that_a_backup_has_paused_is_shown_as_paused(

@@ -4,10 +4,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from typing import Annotated
 
 import httpx
 import pytest
 
+from reconciler.api.calls import Query
+from reconciler.api.calls.events import ListEvents
+from reconciler.api.calls.exec_sessions import OpenExecSession
+from reconciler.api.calls.task_runs import StartTaskRun
 from reconciler.api.client import Client
 from reconciler.api.client.connection import RequestRejectedError, UntrustedServerError
 from reconciler.api.server.endpoint_definitions import InvalidQueryError
@@ -57,6 +62,10 @@ async def two_nodes() -> AsyncIterator[ApiTestCluster]:
         yield cluster
 
 
+class SessionWithUnknownParameter(OpenExecSession, frozen=True):
+    x: Annotated[str, Query("A parameter that the server does not know")] = ""
+
+
 def make_client(cluster: ApiTestCluster, node: int = 1, token: str = "admin") -> Client:
     return Client([cluster.nodes[node].url], TOKENS.get(token, token))
 
@@ -72,16 +81,10 @@ async def test_exec_frames_are_relayed_both_ways_through_a_follower(
     big = bytes(range(256)) * 256
     async with (
         make_client(two_nodes) as api_client,
-        api_client.open_exec_session(
-            alloc,
-            [
-                ("command", "psql"),
-                ("command", "my db"),
-                ("terminal", "true"),
-                ("columns", "120"),
-                ("env", "A=1"),
-                ("env", "B=2"),
-            ],
+        api_client.open_session(
+            OpenExecSession(
+                alloc, command=("psql", "my db"), terminal=True, columns=120, env=("A=1", "B=2")
+            )
         ) as session,
     ):
         for data in (b"hello", big):
@@ -113,14 +116,16 @@ async def test_exec_over_tls_is_verified_against_the_cluster_ca() -> None:
         node = tls_cluster.nodes[1]
         async with (
             Client([node.url], TOKENS["admin"], tls_cluster.ca.cert_pem) as api_client,
-            api_client.open_exec_session(find_allocation(tls_cluster), []) as session,
+            api_client.open_session(OpenExecSession(find_allocation(tls_cluster))) as session,
         ):
             await session.send(encode_control_frame(EofFrame()))
             assert await session.receive() == (CONTROL, ExitFrame(7))
         other_ca = create_ca().cert_pem
         async with Client([node.url], TOKENS["admin"], other_ca) as api_client:
             with pytest.raises(UntrustedServerError):
-                await api_client.open_exec_session(find_allocation(tls_cluster), []).__aenter__()
+                await api_client.open_session(
+                    OpenExecSession(find_allocation(tls_cluster))
+                ).__aenter__()
     finally:
         await tls_cluster.stop()
 
@@ -128,7 +133,7 @@ async def test_exec_over_tls_is_verified_against_the_cluster_ca() -> None:
 async def test_exec_session_survives_loss_of_the_leader(two_nodes: ApiTestCluster) -> None:
     async with (
         make_client(two_nodes) as api_client,
-        api_client.open_exec_session(find_allocation(two_nodes), []) as session,
+        api_client.open_session(OpenExecSession(find_allocation(two_nodes))) as session,
     ):
         two_nodes.log.leader = None
         await session.send(encode_frame(STDIN, b"still here"))
@@ -142,12 +147,12 @@ async def test_exec_event_records_user_allocation_and_command_but_not_input(
         await two_nodes.client().post("/v1/tokens", json={"role": "admin", "name": "ann"})
     ).json()
     async with make_client(two_nodes, token=created["token"]) as api_client:
-        async with api_client.open_exec_session(
-            find_allocation(two_nodes), [("command", "sh"), ("command", "-c ls")]
+        async with api_client.open_session(
+            OpenExecSession(find_allocation(two_nodes), command=("sh", "-c ls"))
         ) as session:
             await session.send(encode_frame(STDIN, b"typed-secret"))
             await session.receive()
-        event = (await api_client.events()).events[-1]
+        event = (await api_client.call(ListEvents())).events[-1]
     assert event.data == {
         "phase": "note",
         "kind": "exec",
@@ -172,7 +177,7 @@ async def test_exec_requires_deploy_permission_for_the_service(two_nodes: ApiTes
         ("unknown", "web", 401),
     ):
         async with make_client(two_nodes, token=token) as api_client:
-            opening = api_client.open_exec_session(find_allocation(two_nodes, service), [])
+            opening = api_client.open_session(OpenExecSession(find_allocation(two_nodes, service)))
             if status:
                 with pytest.raises(RequestRejectedError) as rejected:
                     await opening.__aenter__()
@@ -189,21 +194,21 @@ async def test_invalid_exec_request_is_rejected_during_the_handshake(
 ) -> None:
     alloc = find_allocation(two_nodes)
     async with make_client(two_nodes) as api_client:
-        for name, params, status, hint in (
-            ("web", [], 404, "one of its allocations"),
-            ("nobody", [], 404, "mill ps"),
-            (alloc, [("columns", "0")], 422, "from 1 to"),
-            (alloc, [("copy", "in")], 422, "path"),
-            (alloc, [("x", "0")], 422, "command"),
+        for call, status, hint in (
+            (OpenExecSession("web"), 404, "one of its allocations"),
+            (OpenExecSession("nobody"), 404, "mill ps"),
+            (OpenExecSession(alloc, columns=0), 422, "from 1 to"),
+            (OpenExecSession(alloc, copy="in"), 422, "path"),
+            (SessionWithUnknownParameter(alloc, x="0"), 422, "command"),
         ):
             with pytest.raises(RequestRejectedError) as rejected:
-                await api_client.open_exec_session(name, params).__aenter__()
+                await api_client.open_session(call).__aenter__()
             assert rejected.value.status == status
             assert hint in rejected.value.hint
         ledger = two_nodes.nodes[0].ledger
         await ledger.propose_command(c.SetAllocStatus(alloc=alloc, status="failed", was="healthy"))
         with pytest.raises(RequestRejectedError, match="no longer running") as rejected:
-            await api_client.open_exec_session(alloc, []).__aenter__()
+            await api_client.open_session(OpenExecSession(alloc)).__aenter__()
         assert rejected.value.status == 409
 
 
@@ -212,8 +217,8 @@ async def test_exec_accepts_a_long_command_and_rejects_one_over_the_limit(
 ) -> None:
     script = "SELECT 1;" * 4_000
     async with make_client(two_nodes) as api_client:
-        async with api_client.open_exec_session(
-            find_allocation(two_nodes), [("command", script)]
+        async with api_client.open_session(
+            OpenExecSession(find_allocation(two_nodes), command=(script,))
         ) as session:
             await session.send(encode_control_frame(EofFrame()))
             assert await session.receive() == (CONTROL, ExitFrame(7))
@@ -222,8 +227,8 @@ async def test_exec_accepts_a_long_command_and_rejects_one_over_the_limit(
         )
         for argument, reason in ((script * 2, "limit of 60 KB"), ("\udcff", "not valid UTF-8")):
             with pytest.raises(Malformed, match=reason):
-                await api_client.open_exec_session(
-                    find_allocation(two_nodes), [("command", argument)]
+                await api_client.open_session(
+                    OpenExecSession(find_allocation(two_nodes), command=(argument,))
                 ).__aenter__()
 
 
@@ -252,7 +257,7 @@ async def test_client_disconnect_is_propagated_to_the_container_node(
     two_nodes: ApiTestCluster,
 ) -> None:
     async with make_client(two_nodes) as api_client:
-        async with api_client.open_exec_session(find_allocation(two_nodes), []) as session:
+        async with api_client.open_session(OpenExecSession(find_allocation(two_nodes))) as session:
             await session.send(encode_frame(STDIN, b"x"))
             await session.receive()
         async with asyncio.timeout(WAIT_TIMEOUT_S):
@@ -266,7 +271,7 @@ async def test_broken_agent_connection_is_reported_in_the_exit_frame(
     two_nodes.exec_peers.error_message = "the way to node-1 broke: reset"
     async with (
         make_client(two_nodes) as api_client,
-        api_client.open_exec_session(find_allocation(two_nodes), []) as session,
+        api_client.open_session(OpenExecSession(find_allocation(two_nodes))) as session,
     ):
         assert await session.receive() == (
             CONTROL,
@@ -279,7 +284,7 @@ async def test_relaying_node_reports_its_shutdown_to_exec_clients(
 ) -> None:
     async with (
         make_client(two_nodes) as api_client,
-        api_client.open_exec_session(find_allocation(two_nodes), []) as session,
+        api_client.open_session(OpenExecSession(find_allocation(two_nodes))) as session,
     ):
         stopping = asyncio.create_task(two_nodes.nodes[1].server.stop())
         assert await session.receive() == (
@@ -303,13 +308,13 @@ async def test_exec_into_privileged_container_requires_admin_role(
     )
     async with make_client(two_nodes, token="deploy") as api_client:
         with pytest.raises(RequestRejectedError, match="access to the host") as rejected:
-            await api_client.open_exec_session(alloc, []).__aenter__()
+            await api_client.open_session(OpenExecSession(alloc)).__aenter__()
         assert rejected.value.status == 403
         with pytest.raises(RequestRejectedError, match="access to the host"):
-            await api_client.spawn(StartTaskRunRequest(service="web", command=("sh",)))
+            await api_client.call(StartTaskRun(StartTaskRunRequest(service="web", command=("sh",))))
     async with (
         make_client(two_nodes) as api_client,
-        api_client.open_exec_session(alloc, []) as session,
+        api_client.open_session(OpenExecSession(alloc)) as session,
     ):
         await session.send(encode_control_frame(EofFrame()))
         assert await session.receive() == (CONTROL, ExitFrame(7))

@@ -12,6 +12,7 @@ import pytest
 from cryptography import x509
 from msgspec.structs import force_setattr
 
+from reconciler.api.calls.nodes import DrainNode, RemoveNode, UndrainNode
 from reconciler.api.client import Client
 from reconciler.api.client.connection import RequestRejectedError
 from reconciler.api.sse import SseMessage
@@ -215,7 +216,7 @@ async def test_client_resumes_drain_on_another_node_if_the_stream_breaks(
     addresses = [f"127.0.0.1:{node.port}" for node in two_nodes.nodes]
     phases = []
     async with asyncio.timeout(WAIT_TIMEOUT_S), Client(addresses, TOKENS["admin"]) as client:
-        async for step in client.drain("node-1", "5m"):
+        async for step in client.follow_job(DrainNode("node-1", timeout="5m")):
             if not phases:
                 assert step.left == 1
                 await move_allocation(two_nodes, alloc, "node-2")
@@ -231,10 +232,10 @@ async def test_client_undrain_and_remove_node_report_results_and_errors(
 ) -> None:
     async with Client([f"127.0.0.1:{two_nodes.nodes[1].port}"], TOKENS["admin"]) as client:
         with pytest.raises(RequestRejectedError, match="not draining"):
-            await client.undrain("node-2")
-        assert (await client.remove_node("node-2")).name == "node-2"
+            await client.call(UndrainNode("node-2"))
+        assert (await client.call(RemoveNode("node-2"))).name == "node-2"
         with pytest.raises(RequestRejectedError, match="last node"):
-            await client.remove_node("node-1")
+            await client.call(RemoveNode("node-1"))
 
 
 # -- joining ---------------------------------------------------------------------------------

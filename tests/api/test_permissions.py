@@ -13,6 +13,7 @@ import pytest
 from msgspec.structs import force_setattr, replace
 
 from reconciler.api.calls import sources
+from reconciler.api.calls.exec_sessions import OpenExecSession
 from reconciler.api.calls.secrets import DeleteSecret
 from reconciler.api.calls.task_runs import StartTaskRun
 from reconciler.api.client import Client
@@ -365,7 +366,7 @@ async def test_exec_websocket_enforces_the_endpoint_permission(cluster: ApiTestC
             continue
         async with Client([cluster.nodes[0].url], text) as client:
             with pytest.raises(RequestRejectedError) as rejected:
-                async with client.open_exec_session(alloc, []):
+                async with client.open_session(OpenExecSession(alloc)):
                     pass
         assert rejected.value.status == (401 if credential in INVALID_CREDENTIALS else 403)
 

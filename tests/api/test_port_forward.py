@@ -10,6 +10,8 @@ import sys
 import click
 import pytest
 
+from reconciler.api.calls.events import ListEvents
+from reconciler.api.calls.exec_sessions import OpenExecSession
 from reconciler.api.client import Client
 from reconciler.api.client.connection import RequestRejectedError
 from reconciler.api.server.endpoint_definitions import InvalidQueryError
@@ -19,8 +21,6 @@ from reconciler.executor.rpc.exec_session_frames import STDIN, STDOUT, encode_fr
 from reconciler.executor.rpc.messages import PortForwardRequest
 from reconciler.versioned_structs import FORMAT
 from tests.api.cluster import TOKENS, ApiTestCluster, complete_deploy, running_cluster
-
-PORT_QUERY = [("port", "5432")]
 
 
 def find_allocation(cluster: ApiTestCluster, service: str) -> str:
@@ -59,18 +59,20 @@ async def test_forwarding_needs_the_exec_permission_and_is_recorded() -> None:
         ):
             async with Client(follower, token) as client:
                 with pytest.raises(RequestRejectedError) as rejected:
-                    await client.open_exec_session(web, PORT_QUERY).__aenter__()
+                    await client.open_session(OpenExecSession(web, port=5432)).__aenter__()
                 assert rejected.value.status == 403
         assert not cluster.exec_peers.requests
 
         token = await create_token(role="deploy", services=["web"], name="ann")
         async with (
             Client(follower, token) as client,
-            client.open_exec_session(web, PORT_QUERY) as session,
+            client.open_session(OpenExecSession(web, port=5432)) as session,
         ):
             await session.send(encode_frame(STDIN, b"query"))
             assert await session.receive() == (STDOUT, b"query")
-            assert (await client.events()).events[-1].data["message"] == "ann: forwards port 5432"
+            assert (await client.call(ListEvents())).events[-1].data[
+                "message"
+            ] == "ann: forwards port 5432"
         assert [request for *_, request in cluster.exec_peers.requests] == [
             PortForwardRequest(alloc=web, port=5432)
         ]

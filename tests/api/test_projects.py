@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from reconciler.api.calls.exec_sessions import OpenExecSession
 from reconciler.api.client import Client, RequestRejectedError
 from reconciler.api.server.project_filter import make_leftover_filter
 from reconciler.api.server.remaining_tokens import describe_project_tokens
@@ -81,7 +82,7 @@ async def test_project_token_changes_only_its_project(admission_cluster: Admissi
     secret = api.headers["authorization"].removeprefix("Bearer ")
     async with Client([admission_cluster.cluster.nodes[0].url], secret) as client:
         with pytest.raises(RequestRejectedError, match="no access to web-my-photos"):
-            async with client.open_exec_session(alloc, []):
+            async with client.open_session(OpenExecSession(alloc)):
                 pass
     empty = await api.post("/v1/deploy?prune=true", content="# empty", headers=TEXT_HEADERS)
     assert empty.status_code == 403

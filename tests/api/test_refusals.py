@@ -12,6 +12,7 @@ import pytest
 from msgspec.structs import force_setattr, replace
 
 from reconciler.api.calls import alarms, backups, certificates, cluster_file, sources, web_ui
+from reconciler.api.calls.exec_sessions import OpenExecSession
 from reconciler.api.client import Client
 from reconciler.api.client.join import fetch_cluster_ca
 from reconciler.errors import MillError
@@ -250,11 +251,5 @@ async def test_attach_is_refused_if_the_container_has_no_terminal(cluster: ApiTe
     (alloc,) = node.state.allocations
     async with Client([node.url], TOKENS["admin"]) as client:
         with pytest.raises(MillError, match="started without a terminal"):
-            await client.open_exec_session(alloc, [("attach", "true")]).__aenter__()
+            await client.open_session(OpenExecSession(alloc, attach=True)).__aenter__()
     assert not cluster.exec_peers.requests
-
-
-async def test_client_refuses_a_backup_job_with_a_snapshot(cluster: ApiTestCluster) -> None:
-    async with Client([cluster.nodes[0].url], TOKENS["admin"]) as client:
-        with pytest.raises(MillError, match="with these arguments"):
-            client.run_volume_backup_job(volume="db", work="backup", snapshot="abcd1234")

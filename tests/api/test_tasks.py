@@ -5,11 +5,9 @@ from __future__ import annotations
 import asyncio
 
 import httpx
-import pytest
 
 from reconciler.api.calls.tasks import ShowTaskOrRun
 from reconciler.api.client import Client
-from reconciler.errors import NotFound
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import DeployTrigger, TaskChange
 from reconciler.language.spec import TaskSpec, encode_canonical_spec, spec_hash
@@ -132,6 +130,4 @@ async def test_client_gets_a_task_or_a_run_from_one_call(
     async with Client([cluster.nodes[0].url], TOKENS["admin"]) as client:
         task = await client.call(ShowTaskOrRun("report"))
         assert [run.id for run in task.runs] == ["report-1"]
-        assert (await client.run("report-1")).status == "running"
-        with pytest.raises(NotFound, match="report is a task"):
-            await client.run("report")
+        assert (await client.call(ShowTaskOrRun("report-1"))).status == "running"

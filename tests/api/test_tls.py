@@ -15,6 +15,9 @@ from pathlib import Path
 import httpx
 import pytest
 
+from reconciler.api.calls.cluster import ShowStatus
+from reconciler.api.calls.nodes import ListNodes
+from reconciler.api.calls.secrets import SetSecret, ShowSecret
 from reconciler.api.client import Client
 from reconciler.api.client.connection import (
     ApiConnection,
@@ -23,6 +26,7 @@ from reconciler.api.client.connection import (
 )
 from reconciler.api.client.join import fetch_cluster_ca
 from reconciler.api.tls import create_client_tls_context, create_server_tls_context
+from reconciler.api.types.rows import SetSecretRequest
 from reconciler.errors import Malformed
 from reconciler.pki.certificates import certificate_fingerprint, create_ca, issue_tls_identity
 from tests.api.cluster import (
@@ -63,9 +67,9 @@ async def test_client_with_cluster_ca_reads_and_writes_over_tls(
     addresses = [node.url for node in tls_cluster.nodes]
     assert all(address.startswith("https://127.0.0.1:") for address in addresses)
     async with Client(addresses, TOKENS["admin"], ca) as client:
-        assert [row.name for row in (await client.nodes()).nodes] == ["node-1", "node-2"]
-        await client.set_secret("a", "x")
-        assert (await client.secret("a")).value == "x"
+        assert [row.name for row in (await client.call(ListNodes())).nodes] == ["node-1", "node-2"]
+        await client.call(SetSecret("a", SetSecretRequest("x")))
+        assert (await client.call(ShowSecret("a"))).value == "x"
 
 
 async def test_follower_forwards_requests_and_streams_over_tls(tls_cluster: ApiTestCluster) -> None:
@@ -104,7 +108,7 @@ async def test_follower_does_not_forward_to_a_leader_with_an_untrusted_certifica
 async def test_api_is_also_served_on_loopback_without_tls(tls_cluster: ApiTestCluster) -> None:
     node = tls_cluster.nodes[0]
     async with Client([f"127.0.0.1:{node.plain_port}"], TOKENS["admin"]) as client:
-        assert (await client.status()).leader == "node-1"
+        assert (await client.call(ShowStatus())).leader == "node-1"
     await node.server.stop()
     for port in (node.port, node.plain_port):
         with pytest.raises(OSError, match=r"refused|failed"):
@@ -121,7 +125,7 @@ async def test_client_rejects_certificate_not_signed_by_its_ca(
         with pytest.raises(
             ClusterUnreachableError, match="is not trusted: certificate verification failed"
         ) as caught:
-            await client.status()
+            await client.call(ShowStatus())
     assert exit_code_for_error(caught.value) == 3
     assert "MILL_CA" in caught.value.hint
 
@@ -140,7 +144,7 @@ async def test_client_rejects_certificate_for_another_host(tls_cluster: ApiTestC
         client = Client([address], TOKENS["admin"], tls_cluster.ca.cert_pem)
         async with client:
             with pytest.raises(ClusterUnreachableError, match=r"not valid for '127\.0\.0\.7'"):
-                await client.status()
+                await client.call(ShowStatus())
 
 
 async def test_expired_certificate_error_suggests_checking_the_clock(tmp_path: Path) -> None:
@@ -156,7 +160,7 @@ async def test_expired_certificate_error_suggests_checking_the_clock(tmp_path: P
         address = f"https://127.0.0.1:{server.sockets[0].getsockname()[1]}"
         async with Client([address], TOKENS["admin"], authority.cert_pem) as client:
             with pytest.raises(ClusterUnreachableError, match="has expired") as caught:
-                await client.status()
+                await client.call(ShowStatus())
     assert "timedatectl" in caught.value.hint
 
 
@@ -203,13 +207,13 @@ async def test_https_to_a_plain_port_reports_a_tls_error(tls_cluster: ApiTestClu
     address = f"https://127.0.0.1:{tls_cluster.nodes[0].plain_port}"
     async with Client([address], TOKENS["admin"], tls_cluster.ca.cert_pem) as client:
         with pytest.raises(ClusterUnreachableError, match="is not trusted: TLS error"):
-            await client.status()
+            await client.call(ShowStatus())
 
 
 async def test_client_uses_the_first_trusted_address(tls_cluster: ApiTestCluster) -> None:
     addresses = [f"https://127.0.0.1:{tls_cluster.nodes[0].plain_port}", tls_cluster.nodes[1].url]
     async with Client(addresses, TOKENS["admin"], tls_cluster.ca.cert_pem) as client:
-        assert (await client.status()).node == "node-1"
+        assert (await client.call(ShowStatus())).node == "node-1"
 
 
 async def test_invalid_ca_pem_is_rejected_before_connecting() -> None:

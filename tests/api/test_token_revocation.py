@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator
 import httpx
 import pytest
 
+from reconciler.api.calls.exec_sessions import OpenExecSession
 from reconciler.api.client import Client
 from reconciler.api.client.connection import RequestRejectedError
 from reconciler.api.server import auth
@@ -76,7 +77,7 @@ async def test_streams_and_exec_sessions_close_when_token_is_revoked_or_expires(
                 )
         async with (
             Client([two_nodes.nodes[1].url], token["token"]) as api_client,
-            api_client.open_exec_session(alloc, []) as session,
+            api_client.open_session(OpenExecSession(alloc)) as session,
         ):
             await session.send(encode_frame(STDIN, b"a"))
             assert await session.receive() == (STDOUT, b"a")

@@ -9,6 +9,7 @@ import httpx
 import pytest
 from msgspec.structs import replace
 
+from reconciler.api.calls.tokens import CreateToken, ListTokens, RevokeToken
 from reconciler.api.client import Client
 from reconciler.api.client.connection import RequestRejectedError
 from reconciler.api.token_formats import derive_root_token, parse_join_token
@@ -231,12 +232,14 @@ async def test_follower_rate_limits_tokens_that_the_leader_rejected(
 
 async def test_client_creates_lists_and_revokes_tokens(cluster: ApiTestCluster) -> None:
     async with Client([cluster.nodes[0].url], TOKENS["admin"]) as client:
-        token = await client.create_token(CreateTokenRequest(role="deploy", services=("web",)))
+        token = await client.call(CreateToken(CreateTokenRequest(role="deploy", services=("web",))))
         assert token.token not in repr(token)
-        assert [row.id for row in (await client.tokens()).tokens] == sorted(["t-admin", token.id])
-        assert (await client.revoke_token(token.id)).name == token.id
+        assert [row.id for row in (await client.call(ListTokens())).tokens] == sorted(
+            ["t-admin", token.id]
+        )
+        assert (await client.call(RevokeToken(token.id))).name == token.id
         with pytest.raises(RequestRejectedError, match="no token has that ID") as caught:
-            await client.revoke_token(token.id)
+            await client.call(RevokeToken(token.id))
         assert caught.value.status == 404
 
 

@@ -24,7 +24,7 @@ pytestmark = pytest.mark.slow
 SOURCES = sorted(Path(reconciler.cli.__file__).parent.rglob("*.py"))
 UNTYPED_CODE_RE = re.compile(
     r"/v1/|\bgetattr\(|__getattr__|(dict|Mapping)\[str, Any\]|SimpleNamespace|\bcast\("
-    r"|get_raw_response|open_exec_session|build_path_and_query"
+    r"|open_exec_session|build_path_and_query"
 )
 COMMANDS = (
     "git add app /srv/app",

@@ -113,22 +113,22 @@ async def test_certificates_set_rejects_invalid_settings_and_stores_nothing(
         return result.err.splitlines()[0]
 
     good = "https://127.0.0.1:1/dir"
-    assert await first_error_line("--agree") == "error: no certificate authority is configured"
+    assert await first_error_line("--agree-tos") == "error: no certificate authority is configured"
     assert "invalid certificate authority: 'http://ca.test'" in await first_error_line(
         "http://ca.test"
     )
-    assert "a contact email address is required" in await first_error_line(good, "--agree")
-    assert "invalid email address: 'me'" in await first_error_line(good, "--contact", "me")
-    contact = (good, "--contact", "ops@example.com")
-    assert "invalid address: 'here'" in await first_error_line(*contact, "--leads-here", "here")
+    assert "a contact email address is required" in await first_error_line(good, "--agree-tos")
+    assert "invalid email address: 'me'" in await first_error_line(good, "--email", "me")
+    contact = (good, "--email", "ops@example.com")
+    assert "invalid address: 'here'" in await first_error_line(*contact, "--public-ip", "here")
     invalid_root = mill.write("root.pem", "no certificate")
     assert "cannot read the root certificate" in await first_error_line(
-        *contact, "--root", str(invalid_root)
+        *contact, "--ca-file", str(invalid_root)
     )
-    assert "both a key ID and a key" in await first_error_line(*contact, "--customer", "me")
+    assert "both a key ID and a key" in await first_error_line(*contact, "--eab-kid", "me")
     with socket.create_server(("127.0.0.1", 0)) as closed_server:
         port = closed_server.getsockname()[1]
     assert f"127.0.0.1:{port} cannot be reached" in await first_error_line(
-        f"https://127.0.0.1:{port}/dir", "--contact", "ops@example.com", "--agree"
+        f"https://127.0.0.1:{port}/dir", "--email", "ops@example.com", "--agree-tos"
     )
     assert cluster.nodes[0].state.acme is None

@@ -5,7 +5,6 @@ from __future__ import annotations
 import shlex
 import subprocess
 
-import httpx
 import pytest
 from msgspec.structs import replace
 
@@ -129,23 +128,3 @@ async def test_command_that_does_not_apply_to_its_target_is_refused(
     await assert_refused(mill, shop, messages)
     response = await shop.api.get("/v1/logs?project=shop&name=web")
     assert "project cannot be combined with name" in response.json()["detail"]
-
-
-async def test_wait_for_a_watch_fails_if_an_older_server_lists_no_releases(
-    mill: CliRunner, shop: Shop
-) -> None:
-    send = httpx.AsyncClient.send
-
-    async def send_to_older_server(
-        client: httpx.AsyncClient, request: httpx.Request, **options: object
-    ) -> httpx.Response:
-        request.url = request.url.copy_with(path=request.url.path.replace("/releases", "/unknown"))
-        return await send(client, request, **options)
-
-    commit = (await shop.api.get("/v1/sources/shop")).json()["applied"]
-    await shop.ledger.propose_command(
-        c.RecordSourcePoll(name="shop", status="synced", head=commit, applied=commit)
-    )
-    mill.monkeypatch.setattr(httpx.AsyncClient, "send", send_to_older_server)
-    line = f"git wait shop --commit {commit} --watch --timeout 10s"
-    await assert_refused(mill, shop, {line: "cannot tell whether the watch has ended"})

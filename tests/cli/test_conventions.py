@@ -41,20 +41,6 @@ def test_help_command_prints_the_same_as_the_option(offline: CliRunner) -> None:
     assert offline("help", "volume", "nosuch").code == offline("help", "ps", "x").code == 2
 
 
-def test_old_spellings_work_but_are_hidden(offline: CliRunner) -> None:
-    assert "screen" not in offline("--help").out
-    assert offline("screen", "set", "--help").code == 0
-    page = offline("certificates", "set", "--help").out
-    assert ("--eab-kid" in page, "--customer" in page) == (True, False)
-    group = cli.get_command(click.Context(cli), "certificates")
-    assert isinstance(group, click.Group)
-    old, new = (
-        group.commands["set"].make_context("set", [flag, "kid-1"]).params
-        for flag in ("--customer", "--eab-kid")
-    )
-    assert old == new
-
-
 def test_run_passes_the_newer_global_options_to_the_program() -> None:
     command = cli.get_command(click.Context(cli), "run")
     assert command is not None

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from reconciler.api.deploy_progress_text import DeployProgressFormatter
 from reconciler.api.sse import DeployEvent, ProgressEventData
-from reconciler.api.types.rows import DeployPlanResponse
+from reconciler.api.types.plans import DeployPlanResponse
 from reconciler.cli.commands.deploy import open_deploy_progress_display
 from reconciler.cli.output import format_plan
 from reconciler.cli.settings import CliSettings

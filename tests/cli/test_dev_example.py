@@ -20,12 +20,12 @@ from reconciler.language.read import read_manifest
 from tests.support.ports import free_base_port
 
 
-def test_example_manifest_is_valid_and_keeps_edits_except_legacy_image_addresses(
+def test_example_manifest_is_valid_and_keeps_edits(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
     messages: list[str] = []
-    text = ensure_example_manifest("127.0.0.1:4406/hello:", messages.append)
+    text = ensure_example_manifest(messages.append)
     assert (
         EXAMPLE_FILE.read_text()
         == text
@@ -33,15 +33,9 @@ def test_example_manifest_is_valid_and_keeps_edits_except_legacy_image_addresses
     )
     assert read_manifest({str(EXAMPLE_FILE): text.encode()}).problems == ()
     changed = text.replace("replicas = 2", "replicas = 3")
-    EXAMPLE_FILE.write_text(
-        changed.replace(EXAMPLE_IMAGE, "127.0.0.1:4406/hello")
-    )  # as 0.4.0 wrote it
-    assert (
-        ensure_example_manifest("127.0.0.1:4406/hello:", messages.append)
-        == EXAMPLE_FILE.read_text()
-        == changed
-    )
-    assert "to use the images stored in the cluster" in messages[-1]
+    EXAMPLE_FILE.write_text(changed)
+    assert ensure_example_manifest(messages.append) == EXAMPLE_FILE.read_text() == changed
+    assert "already exists" in messages[-1]
 
 
 @pytest.mark.slow

@@ -25,13 +25,13 @@ async def test_audit_shows_caller_action_and_reason(
     )
     await mill.run_async("secret", "set", "db", "hunter2", "--why", "it leaked: 50% of ä")
     await mill.run_async("secret", "delete", "none")
-    output = await mill.run_async("audit", "--name", "db")
+    output = await mill.run_async("audit", "--resource", "db")
     assert (output.code, output.err) == (0, "")
     (line,) = output.lines
     assert line.endswith("Z  t-admin  127.0.0.1  Set a secret: db  (it leaked: 50% of ä)")
-    document = json.loads((await mill.run_async("audit", "--json", "--by", "t-admin")).out)
+    document = json.loads((await mill.run_async("audit", "--json", "--user", "t-admin")).out)
     assert [entry["status"] for entry in document["calls"]] == [200, 404]
-    assert (await mill.run_async("audit", "--by", "bob")).out == ""
+    assert (await mill.run_async("audit", "--user", "bob")).out == ""
 
 
 @pytest.mark.slow

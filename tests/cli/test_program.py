@@ -25,8 +25,8 @@ MAX_LOADED_MODULES = 235 if sys.version_info < (3, 14) else 245
 def test_help_imports_no_slow_library_and_no_command_module() -> None:
     code = (
         "import sys, json, contextlib, io\n"
-        "from reconciler.cli.main import run\n"
-        "with contextlib.redirect_stdout(io.StringIO()): run(['--help'])\n"
+        "from reconciler.cli.main import run_command_line\n"
+        "with contextlib.redirect_stdout(io.StringIO()): run_command_line(['--help'])\n"
         "print(json.dumps(sorted(sys.modules)))"
     )
     output = subprocess.run([sys.executable, "-c", code], check=True, capture_output=True)
@@ -42,8 +42,8 @@ def test_help_imports_no_slow_library_and_no_command_module() -> None:
 def test_credential_helper_imports_no_other_command(tmp_path: Path) -> None:
     code = (
         "import sys, json\n"
-        "from reconciler.cli.main import run\n"
-        "run(['git', 'credential', 'get'])\n"
+        "from reconciler.cli.main import run_command_line\n"
+        "run_command_line(['git', 'credential', 'get'])\n"
         "print(json.dumps(sorted(sys.modules)), file=sys.stderr)"
     )
     result = subprocess.run(
@@ -70,9 +70,9 @@ async def test_read_only_commands_import_no_slow_libraries(
     await complete_deploy(cluster)
     code = (
         "import sys, json\n"
-        "from reconciler.cli.main import run\n"
+        "from reconciler.cli.main import run_command_line\n"
         "for command in sys.argv[1:]:\n"
-        "    assert run(command.split()) == 0\n"
+        "    assert run_command_line(command.split()) == 0\n"
         "    print(json.dumps(sorted(sys.modules)), file=sys.stderr)"
     )
     commands = (

@@ -19,6 +19,7 @@ from pathlib import Path
 import httpx
 
 from examples.demo.images import postgres_image, shop_image
+from reconciler.api.calls.services import ListServices
 from tests.docs.sections import read_blocks
 from tests.end_to_end.conftest import EndToEndCluster, run_cluster
 from tests.end_to_end.guides import follow_guides, run_script
@@ -167,7 +168,9 @@ class BusyShop:
 
     async def list_running_services(self) -> set[str]:
         async with self.cluster.client() as client:
-            return {row.name for row in (await client.services()).services if row.allocations}
+            return {
+                row.name for row in (await client.call(ListServices())).services if row.allocations
+            }
 
     def write(self, name: str, text: str) -> None:
         """Save a file below the reader's home directory. `REGISTRY` stands for the registry."""

@@ -13,6 +13,8 @@ from pathlib import Path
 import pytest
 import pytest_asyncio
 
+from reconciler.api.calls.cluster import ShowStatus
+from reconciler.api.calls.secrets import DeleteSecret, ListSecrets
 from reconciler.api.client import Client, DeployOptions
 from reconciler.api.types.rows import ClusterStatusResponse
 from reconciler.dev.cluster import (
@@ -79,7 +81,7 @@ class EndToEndCluster:
         self, via_node: str = "node-1", *, stale: bool = False
     ) -> ClusterStatusResponse:
         async with self.client(via_node) as client:
-            return await client.status(stale=stale)
+            return await client.call(ShowStatus(), stale=stale)
 
     async def leader(self, via_node: str = "node-1") -> str:
         return str((await self.status(via_node)).leader)
@@ -153,8 +155,8 @@ class SharedCluster:
         steps = await self._cluster.deploy("", prune=True)
         assert steps[-1][0] in ("done", "unchanged"), steps
         async with self._cluster.client() as client:
-            for row in (await client.secrets()).secrets:
-                await client.delete_secret(row.name)
+            for row in (await client.call(ListSecrets())).secrets:
+                await client.call(DeleteSecret(row.name))
         self._cluster.output_lines.clear()
         return self._cluster
 

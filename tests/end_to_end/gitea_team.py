@@ -11,6 +11,8 @@ from dataclasses import dataclass
 import httpx
 import pytest
 
+from reconciler.api.calls.events import ListEvents
+from reconciler.api.calls.services import ShowService
 from tests.end_to_end.conftest import EndToEndCluster, eventually
 from tests.end_to_end.task_helpers import run_mill
 from tests.git.git_fixtures import GitWorkTree, git
@@ -89,7 +91,7 @@ class Team:
     async def read_digests(self, suffix: str = "") -> dict[str, str]:
         async with self.cluster.client() as client:
             names = ("api", "docs", "web", "worker")
-            return {name: (await client.service(name + suffix)).digest for name in names}
+            return {name: (await client.call(ShowService(name + suffix))).digest for name in names}
 
     async def expect_version(self, host: str, version: str) -> None:
         url = f"http://127.0.0.1:{self.cluster.http_port('node-2')}/"
@@ -99,5 +101,5 @@ class Team:
 
     async def count_builds(self) -> int:
         async with self.cluster.client() as client:
-            events = (await client.events(limit=10_000)).events
+            events = (await client.call(ListEvents(limit=10_000))).events
         return sum(row.data.get("phase") == "building" for row in events)

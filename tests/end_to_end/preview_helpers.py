@@ -4,6 +4,7 @@ import asyncio
 import os
 import subprocess
 
+from reconciler.api.calls.sources import ListSources, ShowSource
 from reconciler.api.client import Client
 from reconciler.api.types.sources import GitSourceResponse
 from tests.end_to_end.conftest import EndToEndCluster, eventually
@@ -28,11 +29,11 @@ def publish_busybox(registry: str) -> None:
 
 async def until_synced(client: Client, name: str, head: str) -> GitSourceResponse:
     async def is_synced() -> bool:
-        sources = {source.name: source for source in (await client.sources()).sources}
+        sources = {source.name: source for source in (await client.call(ListSources())).sources}
         return name in sources and (sources[name].status, sources[name].applied) == ("synced", head)
 
     await eventually(is_synced, 180.0)
-    return await client.source(name)
+    return await client.call(ShowSource(name))
 
 
 async def run_mill(cluster: EndToEndCluster, *arguments: str) -> str:

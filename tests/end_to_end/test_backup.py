@@ -7,7 +7,13 @@ from pathlib import Path
 
 import pytest
 
+from reconciler.api.calls.backups import DownloadClusterBackup, RestoreClusterFromFile
+from reconciler.api.calls.cluster import ShowStatus
+from reconciler.api.calls.secrets import SetSecret, ShowSecret
+from reconciler.api.calls.services import ListServices
+from reconciler.api.calls.sources import AddSource, RemoveSource, ResumeSource, ShowSource
 from reconciler.api.client.connection import RequestRejectedError
+from reconciler.api.types.rows import SetSecretRequest
 from reconciler.api.types.sources import AddSourceRequest
 from tests.end_to_end.conftest import EndToEndCluster, eventually, run_cluster
 from tests.end_to_end.seed import SEED_MANIFEST, curl, responding_allocs
@@ -34,10 +40,12 @@ async def add_built_source(cluster: EndToEndCluster, directory: Path) -> None:
     (repository.directory / "busybox").chmod(0o755)
     repository.commit(BUILD_SOURCE_FILES)
     async with cluster.client() as client:
-        await client.add_source(AddSourceRequest(name="app", url=f"file://{repository.directory}"))
+        await client.call(
+            AddSource(AddSourceRequest(name="app", url=f"file://{repository.directory}"))
+        )
 
         async def is_synced() -> bool:
-            return (await client.source("app")).status == "synced"
+            return (await client.call(ShowSource("app"))).status == "synced"
 
         await eventually(is_synced, 120.0)
 
@@ -46,25 +54,27 @@ async def test_cluster_restored_from_backup_serves_the_same_services(
     cluster: EndToEndCluster, tmp_path: Path, registry: str
 ) -> None:
     async with cluster.client() as client:
-        await client.set_secret("db.url", SECRET)
-        before = (await client.status()).index
+        await client.call(SetSecret("db.url", SetSecretRequest(SECRET)))
+        before = (await client.call(ShowStatus())).index
         await cluster.deploy(MANIFEST_WITH_SPARE_CPU)
-        original_status = await client.status()
-        past = await client.status(at=before)
+        original_status = await client.call(ShowStatus())
+        past = await client.call(ShowStatus(at=before))
         assert (past.index, past.services) == (before, ())
-        assert {s.name for s in (await client.status(at=original_status.index)).services} == {
+        assert {
+            s.name for s in (await client.call(ShowStatus(at=original_status.index))).services
+        } == {
             "api",
             "web",
         }
         with pytest.raises(RequestRejectedError, match="is not available"):
-            await client.status(at=original_status.index + 10_000)
+            await client.call(ShowStatus(at=original_status.index + 10_000))
         await add_built_source(cluster, tmp_path / "app")
-        data = await client.backup(PASSPHRASE)
-        await client.remove_source("app", prune=True)  # other tests share this cluster
+        data = await client.download(DownloadClusterBackup(PASSPHRASE))
+        await client.call(RemoveSource("app", prune=True))  # other tests share this cluster
     assert SECRET.encode() not in data
     async with run_cluster(tmp_path / "new", registry, nodes=1) as new_cluster:
         async with new_cluster.client() as client:
-            restored = await client.restore(data, PASSPHRASE)
+            restored = await client.call(RestoreClusterFromFile(data, PASSPHRASE))
             assert restored.services == ("api", "shop", "web")
             # Built images are not in the backup, so the image is rebuilt from the same commit.
             assert restored.warnings == (
@@ -72,20 +82,20 @@ async def test_cluster_restored_from_backup_serves_the_same_services(
                 "rebuild it "
                 "with: mill git resume app",
             )
-            await client.resume_source("app")
+            await client.call(ResumeSource("app"))
 
             async def is_healthy() -> bool:
-                rows = (await client.services()).services
+                rows = (await client.call(ListServices())).services
                 return all(row.replicas.healthy == row.replicas.desired for row in rows)
 
             await eventually(is_healthy, 120.0)
-            rows = {row.name: row for row in (await client.services()).services}
+            rows = {row.name: row for row in (await client.call(ListServices())).services}
             for old in original_status.services:
                 assert rows[old.name].digest == old.digest
                 assert rows[old.name].revision == old.revision
-            assert (await client.secret("db.url")).value == SECRET
+            assert (await client.call(ShowSecret("db.url"))).value == SECRET
             with pytest.raises(RequestRejectedError, match="an empty cluster"):
-                await client.restore(data, PASSPHRASE)
+                await client.call(RestoreClusterFromFile(data, PASSPHRASE))
 
         async def has_two_replicas() -> bool:
             return len(await responding_allocs(new_cluster.http_port())) == 2

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from reconciler.api.calls.volumes import ShowVolume
 from tests.end_to_end.conftest import eventually, run_cluster
 from tests.end_to_end.volume_jobs import list_volume_dirs, publish_shell
 
@@ -61,7 +62,7 @@ async def test_cli_shows_waits_failed_loads_and_spared_backups_and_asks_before_r
         return output.decode()
 
     async def is_dumping() -> bool:
-        return "running" in (await client.volume("db")).progress
+        return "running" in (await client.call(ShowVolume("db"))).progress
 
     (tmp_path / "store").mkdir()
     publish_shell(registry)
@@ -83,12 +84,12 @@ async def test_cli_shows_waits_failed_loads_and_spared_backups_and_asks_before_r
         (data / "slow").unlink()
         assert (await backup.wait(), await run.wait()) == (0, 0)
         await mill("volume verify db")
-        (good,) = (await client.volume("db")).backups
+        (good,) = (await client.call(ShowVolume("db"))).backups
 
         (data / "rows").write_text("shared memory: No space left on device\n")
         await mill("volume backup db")
         assert "services of: db, uploads" in await mill("volume restore --all", 6, b"n\n")
-        assert (await client.volume("uploads")).copies == ()
+        assert (await client.call(ShowVolume("uploads"))).copies == ()
         assert "uploads: restored" in await mill("volume restore --all", 1, b"y\n")
         assert f"verification failed; verified {good.id} is kept" in await mill("volume list")
         assert "kept beyond `keep`" in await mill("volume show db")
@@ -99,4 +100,4 @@ async def test_cli_shows_waits_failed_loads_and_spared_backups_and_asks_before_r
         subprocess.run(["find", data, "-mindepth", "1", "-delete"], check=True)
         await mill(f"volume restore db --at {good.id}")
         await mill("scale db=1")
-        assert Path((await client.volume("db")).folder, "rows").read_text() == "alice\n"
+        assert Path((await client.call(ShowVolume("db"))).folder, "rows").read_text() == "alice\n"

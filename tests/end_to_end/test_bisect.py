@@ -9,6 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from reconciler.api.calls.secrets import DeleteSecret, SetSecret
+from reconciler.api.calls.services import ListServices, ShowService
+from reconciler.api.calls.sources import AddSource, ListSources, RemoveSource, SetPreviews
+from reconciler.api.types.rows import SetSecretRequest
 from reconciler.api.types.sources import AddSourceRequest, ConfigurePreviewsRequest
 from tests.end_to_end.conftest import EndToEndCluster, eventually
 from tests.end_to_end.preview_helpers import until_synced
@@ -78,7 +82,10 @@ async def test_bisect_over_a_default_sshd_finds_first_bad_commit_and_removes_its
         async def list_names() -> list[str]:
             return [
                 row.name
-                for row in (*(await client.sources()).sources, *(await client.services()).services)
+                for row in (
+                    *(await client.call(ListSources())).sources,
+                    *(await client.call(ListServices())).services,
+                )
             ]
 
         async def is_cleaned_up() -> bool:
@@ -89,23 +96,27 @@ async def test_bisect_over_a_default_sshd_finds_first_bad_commit_and_removes_its
 
         location = sshd.location(repository)
         key = sshd.authorize_new_key()
-        await client.set_secret("bisect.key", key.private_key)
-        await client.add_source(
-            AddSourceRequest(
-                name="shop",
-                url=location.origin + location.path,
-                secret_ref="bisect.key",
-                known_hosts=key.known_hosts,
+        await client.call(SetSecret("bisect.key", SetSecretRequest(key.private_key)))
+        await client.call(
+            AddSource(
+                AddSourceRequest(
+                    name="shop",
+                    url=location.origin + location.path,
+                    secret_ref="bisect.key",
+                    known_hosts=key.known_hosts,
+                )
             )
         )
         await until_synced(client, "shop", head)
         rejection, _ = await (await bisect("true")).communicate()
         assert "mill git previews shop --branches none" in rejection.decode()
         assert "--bad" not in rejection.decode()
-        await client.set_previews(
-            "shop", ConfigurePreviewsRequest(host="*.preview.example.com", branches=("none",))
+        await client.call(
+            SetPreviews(
+                "shop", ConfigurePreviewsRequest(host="*.preview.example.com", branches=("none",))
+            )
         )
-        served = (await client.service("web")).allocations
+        served = (await client.call(ShowService("web"))).allocations
         try:
             output, _ = await (await bisect(sys.executable, "-c", IS_V1)).communicate()
             assert f"  {first[:7]} is the first bad commit\n" in output.decode()
@@ -116,9 +127,9 @@ async def test_bisect_over_a_default_sshd_finds_first_bad_commit_and_removes_its
             process.kill()
             await process.communicate()
             await eventually(is_cleaned_up)
-            assert [row.id for row in (await client.service("web")).allocations] == [
+            assert [row.id for row in (await client.call(ShowService("web"))).allocations] == [
                 row.id for row in served
             ]
         finally:
-            await client.remove_source("shop", prune=True)
-            await client.delete_secret("bisect.key")
+            await client.call(RemoveSource("shop", prune=True))
+            await client.call(DeleteSecret("bisect.key"))

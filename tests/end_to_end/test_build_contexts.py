@@ -14,6 +14,9 @@ from pathlib import Path
 import httpx
 import pytest
 
+from reconciler.api.calls.events import ListEvents
+from reconciler.api.calls.nodes import DrainNode, UndrainNode
+from reconciler.api.calls.sources import AddSource, RemoveSource, ShowSource
 from reconciler.api.calls.tasks import ShowTaskOrRun
 from reconciler.api.types.sources import AddSourceRequest
 from reconciler.buildkitd.compiler import ensure_compiled
@@ -43,11 +46,11 @@ COPY_ALL = "FROM scratch\nCOPY . /\n"
 @asynccontextmanager
 async def follow(cluster: EndToEndCluster, repository: GitWorkTree) -> AsyncIterator[None]:
     async with cluster.client() as client:
-        await client.add_source(AddSourceRequest(name="files", url=repository.url, poll="1s"))
+        await client.call(AddSource(AddSourceRequest(name="files", url=repository.url, poll="1s")))
         try:
             yield
         finally:
-            await client.remove_source("files", prune=True)
+            await client.call(RemoveSource("files", prune=True))
 
 
 async def list_task_image(cluster: EndToEndCluster, task: str) -> dict[str, ListedFile]:
@@ -67,7 +70,7 @@ async def wait_for_image(cluster: EndToEndCluster, commit: str) -> dict[str, Lis
 
     async def is_deployed() -> bool:
         async with cluster.client() as client:
-            source = await client.source("files")
+            source = await client.call(ShowSource("files"))
         assert source.status != "failing", source.reason
         return source.applied == commit
 
@@ -97,8 +100,8 @@ async def test_builder_on_another_node_gets_changed_files_or_else_all(
     repository.commit({f"app/{name}": data for name, data in files.items()})
     if await cluster.leader() == BUILDER:  # a drain moves the leadership
         async with cluster.client() as client:
-            _ = [step async for step in client.drain(BUILDER)]
-            await client.undrain(BUILDER)
+            _ = [step async for step in client.follow_job(DrainNode(BUILDER))]
+            await client.call(UndrainNode(BUILDER))
     async with cluster.client() as client, follow(cluster, repository):
         await wait_for_image(cluster, repository.head())
         assert await push(line=b"2") == ({"large", "line"}, False)
@@ -106,7 +109,7 @@ async def test_builder_on_another_node_gets_changed_files_or_else_all(
         # BuildKit has never needed `later`, so it lacks that file.
         assert await push(Dockerfile=COPY_ALL.encode()) == (set(files), True)
         assert await push(line=b"3") == (set(files), False)
-        events = (await client.events()).events
+        events = (await client.call(ListEvents())).events
     builders = [row.data["node"] for row in events if row.data.get("phase") == "building"]
     assert builders[-5:] == [BUILDER] * 5
     assert await cluster.leader() != BUILDER
@@ -263,7 +266,7 @@ async def test_kept_image_has_the_files_of_a_fresh_buildctl_build(
             await wait_for_image(cluster, commit)
             for name in SELECTIVE_DOCKERFILES:
                 assert await list_task_image(cluster, name) == expected[name], (name, checkout)
-            events = (await client.events()).events
+            events = (await client.call(ListEvents())).events
             builds |= {row.index for row in events if row.data.get("phase") == "building"}
     print(f"{len(builds)} builds for {commits} commits")
     assert commits < len(builds) < 0.8 * commits * len(SELECTIVE_DOCKERFILES)

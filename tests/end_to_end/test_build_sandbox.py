@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from reconciler.api.calls.sources import AddSource, RemoveSource, ShowSource
 from reconciler.api.types.sources import AddSourceRequest
 from tests.end_to_end.conftest import EndToEndCluster, eventually
 from tests.git.git_fixtures import GitServer, GitWorkTree
@@ -56,11 +57,11 @@ async def test_buildkit_starts_beside_the_fetch_and_its_disk_returns_freed_space
     async with cluster.client() as client:
 
         async def is_synced() -> bool:
-            return (await client.source("early")).applied == repository.head()
+            return (await client.call(ShowSource("early"))).applied == repository.head()
 
         with closing(GitServer(tmp_path)) as forge:
             url = forge.url(repository)
-            await client.add_source(AddSourceRequest(name="early", url=url, poll="1s"))
+            await client.call(AddSource(AddSourceRequest(name="early", url=url, poll="1s")))
             await eventually(is_synced, 240.0)
             await eventually(has_returned_space, 60.0)
 
@@ -70,4 +71,4 @@ async def test_buildkit_starts_beside_the_fetch_and_its_disk_returns_freed_space
             repository.commit({"line": "new"})
             await eventually(is_running, 60.0)
             assert not await is_synced()
-            await client.remove_source("early", prune=True)
+            await client.call(RemoveSource("early", prune=True))

@@ -9,6 +9,13 @@ from pathlib import Path
 import httpx
 import pytest
 
+from reconciler.api.calls.deploys import ListDeploys
+from reconciler.api.calls.events import ListEvents
+from reconciler.api.calls.images import ListImages
+from reconciler.api.calls.secrets import SetSecret
+from reconciler.api.calls.services import ShowService
+from reconciler.api.calls.sources import AddSource, RemoveSource, ShowSource, SyncSource
+from reconciler.api.types.rows import SetSecretRequest
 from reconciler.api.types.sources import AddSourceRequest
 from reconciler.errors import MillError
 from tests.end_to_end.conftest import EndToEndCluster, eventually
@@ -36,7 +43,7 @@ ENTRYPOINT ["/bin/server"]
 async def list_build_nodes(cluster: EndToEndCluster, via_node: str) -> list[str]:
     """Return the nodes that started a build, in order."""
     async with cluster.client(via_node) as client:
-        events = (await client.events()).events
+        events = (await client.call(ListEvents())).events
     return [str(row.data["node"]) for row in events if row.data.get("phase") == "building"]
 
 
@@ -52,10 +59,12 @@ async def test_commit_is_built_elsewhere_when_building_node_dies(
         (repository.directory / name).chmod(0o755)
     repository.commit({"app.mill": APP, "Dockerfile": DOCKERFILE})
     async with cluster.client() as client:
-        others = {row.digest for row in (await client.images()).images}  # from other tests
-        await client.set_secret("pace", "100000")
-        await client.add_source(
-            AddSourceRequest(name="app", url=f"file://{repository.directory}", poll="1s")
+        others = {
+            row.digest for row in (await client.call(ListImages())).images
+        }  # from other tests
+        await client.call(SetSecret("pace", SetSecretRequest("100000")))
+        await client.call(
+            AddSource(AddSourceRequest(name="app", url=f"file://{repository.directory}", poll="1s"))
         )
 
     async def has_build_started() -> bool:
@@ -65,13 +74,13 @@ async def test_commit_is_built_elsewhere_when_building_node_dies(
     (victim,) = await list_build_nodes(cluster, "node-1")
     other = next(name for name in cluster.dev.node_names if name != victim)
     async with cluster.client() as client:
-        await client.set_secret("pace", "0")
+        await client.call(SetSecret("pace", SetSecretRequest("0")))
     await cluster.dev.kill_node(victim)
 
     async def is_synced(head: str) -> bool:
         async with cluster.client(other) as client:
             try:
-                source = await client.source("app")
+                source = await client.call(ShowSource("app"))
             except MillError:  # the victim was the leader
                 return False
             return source.status == "synced" and source.applied == head
@@ -88,7 +97,7 @@ async def test_commit_is_built_elsewhere_when_building_node_dies(
     # The deploy did not wait for the image's second replica.
     async def is_copied() -> bool:
         async with cluster.client(other) as client:
-            rows = (await client.images()).images
+            rows = (await client.call(ListImages())).images
         return [
             len(row.nodes) for row in rows if row.name == "mill.built" and row.digest not in others
         ] == [2]
@@ -103,12 +112,15 @@ async def test_commit_is_built_elsewhere_when_building_node_dies(
 
     async def is_failing() -> bool:
         async with cluster.client(other) as client:
-            return (await client.source("app")).status == "failing"
+            return (await client.call(ShowSource("app"))).status == "failing"
 
     await eventually(is_failing, 120.0)
     async with cluster.client(other) as client:
-        source, service = await client.source("app"), await client.service("web")
-        await client.remove_source("app", prune=True)
+        source, service = (
+            await client.call(ShowSource("app")),
+            await client.call(ShowService("web")),
+        )
+        await client.call(RemoveSource("app", prune=True))
     assert 'cannot be built: RUN ["busybox", "cat", "/none"]: exit status 1' in source.reason
     assert len(service.allocations) == 2
 
@@ -128,7 +140,7 @@ async def test_hotfix_is_deployed_while_its_service_is_building(
     (tmp_path / "app.mill").write_text(APP)
     (tmp_path / "Dockerfile").write_text(DOCKERFILE.replace("v1", "v2"))
     async with cluster.client() as client:
-        await client.set_secret("pace", "10")
+        await client.call(SetSecret("pace", SetSecretRequest("10")))
     base_argv = [
         sys.executable,
         "-m",
@@ -150,8 +162,10 @@ async def test_hotfix_is_deployed_while_its_service_is_building(
 }""")
     assert steps[-1][0] == "done"
     async with cluster.client() as client:
-        assert (await client.deploys()).deploys[0].outcome == "deployed"
-        assert (await client.service("web")).revision == 1, "what is built has not come yet"
+        assert (await client.call(ListDeploys())).deploys[0].outcome == "deployed"
+        assert (await client.call(ShowService("web"))).revision == 1, (
+            "what is built has not come yet"
+        )
     lines += (await building.communicate())[0].splitlines(keepends=True)
     assert building.returncode == 0, lines
     assert any(line.startswith(b"  web: built (") for line in lines), lines
@@ -174,27 +188,31 @@ async def test_sync_without_cache_rebuilds_after_a_changed_secret_was_reported(
     async with cluster.client("node-2") as client:
 
         async def is_synced() -> bool:
-            return (await client.source("fresh")).applied == repository.head()
+            return (await client.call(ShowSource("fresh"))).applied == repository.head()
 
         async def is_rebuilt() -> bool:
-            newest = (await client.deploys()).deploys[0]
+            newest = (await client.call(ListDeploys())).deploys[0]
             return newest.origin.no_cache is True and newest.outcome == "deployed"
 
-        await client.set_secret("word", "old")
-        await client.add_source(
-            AddSourceRequest(
-                name="fresh", url=f"file://{repository.directory}", path="/deploy", poll="1s"
+        await client.call(SetSecret("word", SetSecretRequest("old")))
+        await client.call(
+            AddSource(
+                AddSourceRequest(
+                    name="fresh", url=f"file://{repository.directory}", path="/deploy", poll="1s"
+                )
             )
         )
         await eventually(is_synced, 120.0)
-        await client.set_secret("word", "new")
+        await client.call(SetSecret("word", SetSecretRequest("new")))
         repository.commit({"deploy/empty.mill": "# not part of the context\n"})
         await eventually(is_synced, 120.0)
-        assert (await client.deploys()).deploys[0].warnings == (
+        assert (await client.call(ListDeploys())).deploys[0].warnings == (
             "job was not rebuilt: the build secret word has changed. To rebuild, run: "
             "mill git sync fresh --no-cache",
         )
-        await client.sync_source("fresh", no_cache=True)
+        await client.call(SyncSource("fresh", no_cache=True))
         await eventually(is_rebuilt, 120.0)
-        assert [task.action for task in (await client.deploys()).deploys[0].tasks] == ["update"]
-        await client.remove_source("fresh", prune=True)
+        assert [task.action for task in (await client.call(ListDeploys())).deploys[0].tasks] == [
+            "update"
+        ]
+        await client.call(RemoveSource("fresh", prune=True))

@@ -12,6 +12,8 @@ from pathlib import Path
 import httpx
 import pytest
 
+from reconciler.api.calls.certificates import ConfigureAcme, DisableAcme
+from reconciler.api.calls.routes import ListRoutes
 from reconciler.executor.requests import ConfigureAcmeRequest
 from tests.end_to_end.conftest import EndToEndCluster, eventually, eventually_ignoring_errors
 from tests.support.pebble import Pebble
@@ -62,7 +64,7 @@ async def test_acme_order_survives_leader_failure_and_issues_one_certificate(
         await asyncio.to_thread(pebble.start)
         alive = await _issue_across_failover(cluster, pebble, proxy)
         async with cluster.client(alive) as client:
-            await client.forget_certificates()
+            await client.call(DisableAcme())
     finally:
         server.close()
         pebble.close()
@@ -73,13 +75,15 @@ async def _issue_across_failover(
 ) -> str:
     """Order a certificate, kill the leader, check the result, and return a surviving node."""
     async with cluster.client() as client:
-        await client.set_certificates(
-            ConfigureAcmeRequest(
-                authority=pebble.directory,
-                contact=("ops@example.com",),
-                agree=True,
-                root=pebble.root,
-                addresses=("any",),
+        await client.call(
+            ConfigureAcme(
+                ConfigureAcmeRequest(
+                    authority=pebble.directory,
+                    contact=("ops@example.com",),
+                    agree=True,
+                    root=pebble.root,
+                    addresses=("any",),
+                )
             )
         )
     steps = await cluster.deploy(SERVICE)
@@ -129,7 +133,7 @@ async def _issue_across_failover(
             )
     assert pebble.issued_count() == 1
     async with cluster.client(other) as client:
-        (route,) = (await client.routes()).routes
+        (route,) = (await client.call(ListRoutes())).routes
         assert route.certificate_by == f"127.0.0.1:{pebble.port}"
         assert not route.certificate_error
     return other

@@ -8,6 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from reconciler.api.calls.events import ListEvents
+from reconciler.api.calls.secrets import SetSecret
+from reconciler.api.types.rows import SetSecretRequest
 from reconciler.executor.agent.container_runtime import find_tmpfs_directory
 from tests.end_to_end.conftest import EndToEndCluster, eventually
 from tests.images.build import push_image, shell_image
@@ -59,7 +62,7 @@ async def test_container_gets_manifest_files_and_secret_never_reaches_disk(
 ) -> None:
     push_image(f"http://{cluster.registry}", "shell", "v1", shell_image())
     async with cluster.client() as client:
-        await client.set_secret("key", SECRET)
+        await client.call(SetSecret("key", SetSecretRequest(SECRET)))
     expected_hash = sha256(f"KEY {SECRET} at tool.mill:3000".encode()).hexdigest()
     async with cluster.client() as client:
         events = [
@@ -91,8 +94,8 @@ async def test_start_error_shows_no_secret(
 ) -> None:
     password = "only-in-this-error"
     async with cluster.client() as client:
-        await client.set_secret("user", user)
-        await client.set_secret("password", password)
+        await client.call(SetSecret("user", SetSecretRequest(user)))
+        await client.call(SetSecret("password", SetSecretRequest(password)))
     steps = await cluster.deploy(
         f'service "app" {{\n image = "REG/web:v1"; cpu = 0.1; entrypoint = ["/{password}"]\n'
         'env { LOGIN = "${secret(user)}:${secret(password)}" }\n}'
@@ -107,7 +110,7 @@ async def test_output_in_a_failure_shows_no_secret_but_the_log_does(
     password = "hunter2-" + "only-in-the-log" * 20
     push_image(f"http://{cluster.registry}", "shell", "v1", shell_image())
     async with cluster.client() as client:
-        await client.set_secret("long", password)
+        await client.call(SetSecret("long", SetSecretRequest(password)))
     steps = await cluster.deploy("""service "app" {
       image = "REG/shell:v1"; cpu = 0.1; stop_timeout = "1s"
       command = ["sh", "-c", "echo starting with $PASSWORD; exec /bin/busybox sleep 999"]
@@ -120,6 +123,6 @@ async def test_output_in_a_failure_shows_no_secret_but_the_log_does(
     assert "refused ***" in failure.reason
     assert "starting with ***" in failure.logs
     async with cluster.client() as client:
-        assert "hunter2" not in str(steps) + str(await client.events())
+        assert "hunter2" not in str(steps) + str(await client.call(ListEvents()))
     logs = (cluster.dev.data_dir / name / "logs" for name in cluster.dev.node_names)
     assert find_files_containing(password, *logs)

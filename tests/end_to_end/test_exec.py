@@ -19,6 +19,7 @@ from pathlib import Path
 
 import pytest
 
+from reconciler.api.calls.services import ShowService
 from reconciler.util.processes import iter_command_lines
 from tests.end_to_end.conftest import EndToEndCluster
 from tests.images.build import LayerFile, build_image, build_layer, push_image
@@ -155,7 +156,7 @@ async def mill(cluster: EndToEndCluster) -> RemoteCli:
     steps = await cluster.deploy(BOX)
     assert steps[-1][0] == "done", steps[-1]
     async with cluster.client() as client:
-        (alloc,) = (await client.service("box")).allocations
+        (alloc,) = (await client.call(ShowService("box"))).allocations
     return RemoteCli(cluster, next(name for name in cluster.dev.node_names if name != alloc.node))
 
 

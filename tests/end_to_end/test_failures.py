@@ -7,6 +7,8 @@ import signal
 
 import pytest
 
+from reconciler.api.calls.nodes import ListNodes
+from reconciler.api.calls.services import ListServices
 from tests.end_to_end.conftest import EndToEndCluster, eventually, eventually_ignoring_errors
 from tests.end_to_end.seed import MANIFEST_WITHOUT_SECRET, responding_allocs
 from tests.failures.rows import covers
@@ -18,7 +20,7 @@ pytestmark = [pytest.mark.containers, pytest.mark.timeout(300)]
 async def _healthy_allocs(cluster: EndToEndCluster, via_node: str) -> dict[str, str]:
     """Return the node of each healthy allocation, by allocation id."""
     async with cluster.client(via_node) as client:
-        services = (await client.services()).services
+        services = (await client.call(ListServices())).services
     return {a.id: a.node for s in services for a in s.allocations if a.status == "healthy"}
 
 
@@ -83,7 +85,7 @@ async def test_new_leader_finishes_deploy_of_killed_leader(
     assert ids == sorted(set(ids))
     version = "v2" if last.step.outcome == "deployed" else "v1"
     async with cluster.client(other) as client:
-        (web,) = [s for s in (await client.services()).services if s.name == "web"]
+        (web,) = [s for s in (await client.call(ListServices())).services if s.name == "web"]
     assert web.image.endswith(version)
 
     async def both_respond() -> bool:
@@ -111,7 +113,7 @@ async def test_power_cut_moves_allocations_to_other_nodes(cluster: EndToEndClust
 
     async def all_ready() -> bool:
         async with cluster.client(via_node) as client:
-            return all(n.status == "ready" for n in (await client.nodes()).nodes)
+            return all(n.status == "ready" for n in (await client.call(ListNodes())).nodes)
 
     await eventually_ignoring_errors(all_ready)
     assert len(await responding_allocs(cluster.http_port(via_node))) == 2

@@ -10,7 +10,14 @@ from pathlib import Path
 
 import pytest
 
+from reconciler.api.calls.cluster import ShowStatus
+from reconciler.api.calls.events import ListEvents
+from reconciler.api.calls.logs import StreamAccessLog
+from reconciler.api.calls.metrics import ShowResourceUsage
+from reconciler.api.calls.secrets import DeleteSecret, SetSecret, ShowSecret
+from reconciler.api.calls.services import ListServices, ShowService
 from reconciler.api.client.connection import RequestRejectedError
+from reconciler.api.types.rows import SetSecretRequest
 from tests.edge.http3 import connect_http3
 from tests.end_to_end.conftest import EndToEndCluster
 from tests.end_to_end.seed import SEED_MANIFEST, command_output, curl, dig, responding_allocs
@@ -26,7 +33,7 @@ SECRET = "postgres://clear-text-7f3a@db/app"
 
 async def _deploy_seed(cluster: EndToEndCluster) -> list[tuple[str, object]]:
     async with cluster.client() as client:
-        await client.set_secret("db.url", SECRET)
+        await client.call(SetSecret("db.url", SetSecretRequest(SECRET)))
     return await cluster.deploy(SEED_MANIFEST)
 
 
@@ -58,18 +65,18 @@ async def test_seed_manifest_is_deployed_routed_and_resolved(cluster: EndToEndCl
     ):
         assert (await tls_client.request("app.example.com")).status == 200
     async with cluster.client() as client:
-        allocs = {a.id for a in (await client.service("web")).allocations}
+        allocs = {a.id for a in (await client.call(ShowService("web"))).allocations}
         seen_by: dict[str, set[str]] = {}
         async with (
             asyncio.timeout(60),
-            aclosing(client.stream_access_log("web", follow=True)) as rows,
+            aclosing(client.stream(StreamAccessLog("web", follow=True))) as rows,
         ):
             while len(seen_by) < 3 or not allocs <= set.union(*seen_by.values()):
                 line = json.loads((await anext(rows)).line)
                 seen_by.setdefault(line["node"], set()).add(line["alloc"])
         async with asyncio.timeout(60):  # metrics include the requests and container usage
             while True:
-                top = json.loads(await client.get_raw_response("top"))
+                top = json.loads(await client.download(ShowResourceUsage()))
                 if "app.example.com" in {host["host"] for host in top["hosts"]}:
                     break
                 await asyncio.sleep(0.1)
@@ -121,7 +128,7 @@ async def test_broken_deploy_leaves_the_same_containers_serving(cluster: EndToEn
     assert any("serving" in line for line in step.logs)
     assert await responding_allocs(cluster.http_port()) == before
     async with cluster.client() as client:
-        services = (await client.services()).services
+        services = (await client.call(ListServices())).services
     assert {s.name: s.revision for s in services} == {"web": 1, "api": 1}
 
 
@@ -147,7 +154,7 @@ service "astray" {
         while expected_reason not in reasons and not deploying.done():
             reasons = {
                 alloc.reason
-                for service in (await client.services()).services
+                for service in (await client.call(ListServices())).services
                 for alloc in service.allocations
                 if service.name == "astray"
             }
@@ -198,10 +205,10 @@ async def test_secret_is_stored_in_plaintext_only_by_containerd(cluster: EndToEn
     ).stdout.split()
     assert all(path.startswith(str(data / "containerd")) for path in matches), matches
     async with cluster.client() as client:
-        assert (await client.secret("db.url")).value == SECRET
-        assert SECRET not in str(await client.events())
+        assert (await client.call(ShowSecret("db.url"))).value == SECRET
+        assert SECRET not in str(await client.call(ListEvents()))
         with pytest.raises(RequestRejectedError, match="api"):
-            await client.delete_secret("db.url")
+            await client.call(DeleteSecret("db.url"))
 
 
 @pytest.mark.slow
@@ -209,7 +216,7 @@ async def test_oversized_manifest_or_missing_secret_is_rejected_without_changes(
     cluster: EndToEndCluster,
 ) -> None:
     async with cluster.client() as client:
-        before = (await client.status()).index
+        before = (await client.call(ShowStatus())).index
         with pytest.raises(RequestRejectedError) as huge:
             async for _ in client.deploy(
                 {
@@ -228,4 +235,4 @@ async def test_oversized_manifest_or_missing_secret_is_rejected_without_changes(
                 pass
         assert unknown.value.status == 422
         assert "db.url" in str(unknown.value.problem.errors)
-        assert (await client.status()).index == before
+        assert (await client.call(ShowStatus())).index == before

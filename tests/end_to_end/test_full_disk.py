@@ -14,7 +14,9 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.api.types.rows import NodeList
+from reconciler.api.calls.nodes import ListNodes
+from reconciler.api.calls.secrets import SetSecret
+from reconciler.api.types.rows import NodeList, SetSecretRequest
 from reconciler.errors import MillError
 from tests.end_to_end.conftest import EndToEndCluster, eventually
 from tests.end_to_end.seed import MANIFEST_WITHOUT_SECRET, responding_allocs
@@ -26,7 +28,7 @@ pytestmark = [pytest.mark.containers, pytest.mark.timeout(300), pytest.mark.slow
 
 async def _nodes(cluster: EndToEndCluster, via_node: str, *, stale: bool = False) -> NodeList:
     async with cluster.client(via_node) as client:
-        return await client.nodes(stale=stale)
+        return await client.call(ListNodes(), stale=stale)
 
 
 @contextlib.asynccontextmanager
@@ -90,7 +92,9 @@ async def _fill_and_free(cluster: EndToEndCluster, node: str, other: str, log_di
 
     async def has_disk_warning() -> bool:
         async with cluster.client(other) as client:
-            await client.set_secret("ballast", "x" * 250_000)  # the cluster still accepts writes
+            await client.call(
+                SetSecret("ballast", SetSecretRequest("x" * 250_000))
+            )  # the cluster still accepts writes
         return warning in (await cluster.status(other)).warnings
 
     await eventually(has_disk_warning)

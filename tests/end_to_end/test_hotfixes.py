@@ -12,6 +12,7 @@ from typing import Any
 import httpx
 import pytest
 
+from reconciler.api.calls.sources import RemoveSource, ShowSource
 from tests.end_to_end.conftest import EndToEndCluster, eventually, eventually_ignoring_errors
 from tests.git.git_fixtures import GitServer, GitWorkTree, git
 from tests.images.busybox import find_busybox
@@ -91,7 +92,7 @@ class Shop:
         async def has_settled() -> bool:
             nonlocal source
             async with self.cluster.client(self.node) as client:
-                source = await client.source("shop")
+                source = await client.call(ShowSource("shop"))
             is_final = source.status in ("synced", "held", "failing")
             return is_final and source.head == self.origin.head()
 
@@ -126,7 +127,7 @@ async def test_hotfix_has_its_own_cache_mounts_and_says_so(
     shop.origin.commit({"www/index.html": "2"})
     await shop.expect("synced", "12")
     async with cluster.client() as client:
-        await client.remove_source("shop", prune=True)
+        await client.call(RemoveSource("shop", prune=True))
 
 
 async def test_commits_follow_each_row_of_the_table(
@@ -189,4 +190,4 @@ async def test_commits_follow_each_row_of_the_table(
         assert b"www/index.html" in messages[0]
         await shop.run("delete", "team")
         async with cluster.client(shop.node) as client:
-            await client.remove_source("shop", prune=True)
+            await client.call(RemoveSource("shop", prune=True))

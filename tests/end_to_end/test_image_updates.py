@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+from reconciler.api.calls.services import ListServices
+from reconciler.api.calls.sources import AddSource, RemoveSource, ShowSource
 from reconciler.api.types.sources import AddSourceRequest
 from tests.end_to_end.conftest import EndToEndCluster, eventually
 from tests.git.git_fixtures import GitWorkTree, git
@@ -34,10 +36,13 @@ async def test_newer_image_is_committed_and_deployed(
     git(tmp_path, "clone", "-q", "--bare", "made", "app.git")
     bare = tmp_path / "app.git"
     async with cluster.client() as client:
-        await client.add_source(AddSourceRequest(name="app", url=f"file://{bare}"))
+        await client.call(AddSource(AddSourceRequest(name="app", url=f"file://{bare}")))
 
         async def runs_newer_image() -> bool:
-            source, services = await client.source("app"), (await client.services()).services
+            source, services = (
+                await client.call(ShowSource("app")),
+                (await client.call(ListServices())).services,
+            )
             return (
                 source.status == "synced"
                 and source.applied == git(bare, "rev-parse", "main")
@@ -45,7 +50,7 @@ async def test_newer_image_is_committed_and_deployed(
             )
 
         await eventually(runs_newer_image)
-        source = await client.source("app")
-        await client.remove_source("app", prune=True)
+        source = await client.call(ShowSource("app"))
+        await client.call(RemoveSource("app", prune=True))
     assert git(bare, "show", "main:app.mill").splitlines()[1].endswith('/followed:8"')
     assert "web 7 → 8, committed as" in source.images

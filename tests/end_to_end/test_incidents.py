@@ -8,6 +8,7 @@ import contextlib
 import httpx
 import pytest
 
+from reconciler.api.calls.services import ListServices
 from tests.end_to_end.conftest import EndToEndCluster, eventually
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(600), pytest.mark.slow]
@@ -43,7 +44,7 @@ async def test_replica_that_is_added_in_a_peak_only_shares_the_load(
     ):
 
         async def is_overloaded() -> bool:
-            (web,) = (await client.services()).services
+            (web,) = (await client.call(ListServices())).services
             return web.replicas.healthy == 0
 
         visitors = [asyncio.create_task(visit_repeatedly()) for _ in range(VISITORS)]

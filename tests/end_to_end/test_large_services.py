@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from reconciler.api.calls.sources import AddSource
 from reconciler.api.types.sources import AddSourceRequest
 from reconciler.util.processes import pids_in_cgroup
 from tests.end_to_end.conftest import EndToEndCluster, eventually, run_cluster, try_start_node
@@ -48,7 +49,7 @@ def format_manifest(cluster: EndToEndCluster, version: str, settings: str, env: 
 
 async def add_source(cluster: EndToEndCluster, directory: Path) -> UserClone:
     async with cluster.client() as client:
-        await client.add_source(AddSourceRequest(name="app", url="mill://app"))
+        await client.call(AddSource(AddSourceRequest(name="app", url="mill://app")))
     return await init_clone(directory / "app")
 
 

@@ -7,6 +7,8 @@ from pathlib import Path
 import httpx
 import pytest
 
+from reconciler.api.calls.services import ShowService
+from reconciler.api.calls.sources import AddSource, RemoveSource, ShowSource
 from reconciler.api.types.sources import AddSourceRequest
 from tests.end_to_end.conftest import EndToEndCluster, eventually
 from tests.git.git_fixtures import GitWorkTree
@@ -31,17 +33,19 @@ async def test_hotfix_keeps_variables_and_moves_an_image_only_with_new_container
     async with cluster.client() as client, httpx.AsyncClient(trust_env=False) as browser:
 
         async def is_synced() -> bool:
-            return (await client.source("app")).applied == repository.head()
+            return (await client.call(ShowSource("app"))).applied == repository.head()
 
         async def list_allocs() -> set[str]:
-            return {alloc.id for alloc in (await client.service("web")).allocations}
+            return {alloc.id for alloc in (await client.call(ShowService("web"))).allocations}
 
         async def fetch_page() -> str:
             url = f"http://127.0.0.1:{cluster.http_port()}/"
             return (await browser.get(url, headers={"host": "live.example.com"})).text
 
         url = f"file://{repository.directory}"
-        await client.add_source(AddSourceRequest(name="app", url=url, variables={"name": "live"}))
+        await client.call(
+            AddSource(AddSourceRequest(name="app", url=url, variables={"name": "live"}))
+        )
         await eventually(is_synced)
         first = await list_allocs()
         push_image(registry, "moving", "1", server_image("new"))
@@ -52,4 +56,4 @@ async def test_hotfix_keeps_variables_and_moves_an_image_only_with_new_container
 
         assert "has moved" in str(await cluster.deploy(APP % (2, 80), wait=True))
         assert "version=new" in await fetch_page()
-        await client.remove_source("app", prune=True)
+        await client.call(RemoveSource("app", prune=True))

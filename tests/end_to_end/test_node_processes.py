@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from reconciler.api.calls.cluster import ShowStatus
 from reconciler.errors import Conflict, MillError
 from tests.end_to_end.conftest import EndToEndCluster, eventually, run_cluster
 
@@ -35,7 +36,7 @@ def find_node_pids(cluster: EndToEndCluster, name: str) -> list[int]:
 async def is_serving(cluster: EndToEndCluster) -> bool:
     try:
         async with cluster.client() as client:
-            await client.status()
+            await client.call(ShowStatus())
     except MillError:
         return False
     return True

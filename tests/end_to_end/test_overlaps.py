@@ -11,6 +11,7 @@ from pathlib import Path
 import httpx
 import pytest
 
+from reconciler.api.calls.sources import RemoveSource, ShowSource
 from tests.end_to_end.conftest import EndToEndCluster, eventually_ignoring_errors
 from tests.git.git_fixtures import GitServer, GitWorkTree, git
 from tests.images.busybox import find_busybox
@@ -108,7 +109,7 @@ class Team:
     async def wait_for_activity(self, activity: str) -> None:
         async def is_active() -> bool:
             async with self.cluster.client() as client:
-                deploy = (await client.source("prod")).unswitched_deploy
+                deploy = (await client.call(ShowSource("prod"))).unswitched_deploy
             return bool(deploy) and activity in deploy.summary
 
         await eventually_ignoring_errors(is_active, WAIT_S)
@@ -189,4 +190,4 @@ async def test_overlapping_commands_do_what_their_users_meant(
         await commit_during_the_watch_of_staging(team)
         async with cluster.client() as client:
             for source in ("prod", "staging"):
-                await client.remove_source(source, prune=True)
+                await client.call(RemoveSource(source, prune=True))

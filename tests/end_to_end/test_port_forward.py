@@ -11,6 +11,8 @@ import signal
 import httpx
 import pytest
 
+from reconciler.api.calls.services import ShowService
+from reconciler.api.calls.tokens import CreateToken, RevokeToken
 from reconciler.api.types.tokens import CreateTokenRequest
 from tests.end_to_end.conftest import EndToEndCluster
 from tests.end_to_end.port_forward import push_busybox, run_forward
@@ -67,9 +69,9 @@ async def test_connections_reach_the_container_through_a_follower(cluster: EndTo
     steps = await cluster.deploy(MANIFEST)
     assert steps[-1][0] == "done", steps[-1]
     async with cluster.client() as client:
-        service = await client.service("box")
-        token = await client.create_token(
-            CreateTokenRequest(role="deploy", services=("box",), name="ann")
+        service = await client.call(ShowService("box"))
+        token = await client.call(
+            CreateToken(CreateTokenRequest(role="deploy", services=("box",), name="ann"))
         )
     assert service.port == ECHO
     excluded = (service.allocations[0].node, await cluster.leader())
@@ -110,7 +112,7 @@ async def test_connections_reach_the_container_through_a_follower(cluster: EndTo
             assert before.id.encode() not in await process.stdout.readline()
 
             async with cluster.client() as client:
-                await client.revoke_token(token.id)
+                await client.call(RevokeToken(token.id))
             with pytest.raises(ConnectionResetError):
                 await reader.read()
         with pytest.raises(OSError):  # noqa: PT011  the reset may hit any of its calls

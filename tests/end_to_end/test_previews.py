@@ -11,7 +11,13 @@ import httpx
 import pytest
 import pytest_asyncio
 
+from reconciler.api.calls.backups import BackUpVolume, SetBackupStore
+from reconciler.api.calls.secrets import SetSecret
+from reconciler.api.calls.services import ListServices, ShowService
+from reconciler.api.calls.sources import AddSource, ListSources, SetPreviews, ShowSource
+from reconciler.api.calls.volumes import ShowVolume
 from reconciler.api.client import Client
+from reconciler.api.types.rows import SetSecretRequest
 from reconciler.api.types.sources import AddSourceRequest, ConfigurePreviewsRequest
 from reconciler.api.types.volumes import SetBackupStoreRequest
 from reconciler.node.config import load_node_config
@@ -78,11 +84,11 @@ async def shop(tmp_path_factory: pytest.TempPathFactory, registry: str) -> Async
         run_cluster(tmp_path / "dev", registry, nodes=1) as cluster,
         cluster.client() as client,
     ):
-        await client.add_source(AddSourceRequest(name="shop", url=repository.url, poll="1s"))
+        await client.call(AddSource(AddSourceRequest(name="shop", url=repository.url, poll="1s")))
         await until_synced(client, "shop", main)
         (list_volume_dirs(cluster, "rows")[0] / "rows").write_text("alice\n")
-        await client.set_store(SetBackupStoreRequest(location=str(store)))
-        await run_volume_job(client, "backup", "rows")
+        await client.call(SetBackupStore(SetBackupStoreRequest(location=str(store))))
+        await run_volume_job(client, BackUpVolume("rows"))
         yield Shop(cluster, client, repository, manifest)
 
 
@@ -98,8 +104,8 @@ async def test_preview_has_own_data_names_and_host_until_branch_is_deleted(shop:
             )
         }
     )
-    await client.set_secret("pay.key", "live")
-    await client.set_previews("shop", ConfigurePreviewsRequest(host="*.preview.example.com"))
+    await client.call(SetSecret("pay.key", SetSecretRequest("live")))
+    await client.call(SetPreviews("shop", ConfigurePreviewsRequest(host="*.preview.example.com")))
 
     preview = await until_synced(client, "shop-feature-login", first)
     assert preview.preview
@@ -131,7 +137,10 @@ async def test_preview_has_own_data_names_and_host_until_branch_is_deleted(shop:
             assert "refused" in await run_mill(cluster, command, "db-feature-login", *connect)
 
     async def is_rejected() -> bool:
-        return "not allowed to use secret pay.key" in (await client.source("shop-pay")).reason
+        return (
+            "not allowed to use secret pay.key"
+            in (await client.call(ShowSource("shop-pay"))).reason
+        )
 
     await eventually(is_rejected)
 
@@ -145,12 +154,12 @@ async def test_preview_has_own_data_names_and_host_until_branch_is_deleted(shop:
     git(repository.directory, "branch", "-D", "feature/login", "pay")
 
     async def is_removed() -> bool:
-        return [source.name for source in (await client.sources()).sources] == [
+        return [source.name for source in (await client.call(ListSources())).sources] == [
             "shop"
         ] and not list_volume_dirs(cluster, "rows-feature-login")
 
     await eventually(is_removed, 180.0)
-    assert [row.name for row in (await client.services()).services] == ["db", "web"]
+    assert [row.name for row in (await client.call(ListServices())).services] == ["db", "web"]
     assert read_volume_file(cluster, "rows", "rows") == "alice\n"
 
 
@@ -164,15 +173,17 @@ async def test_environment_is_isolated_from_production_and_seeded_from_its_backu
     shop: Shop,
 ) -> None:
     cluster, client, repository, _ = shop
-    await client.add_source(
-        AddSourceRequest(
-            name="staging",
-            url=repository.url,
-            environment="staging",
-            environment_host="staging.example.com",
+    await client.call(
+        AddSource(
+            AddSourceRequest(
+                name="staging",
+                url=repository.url,
+                environment="staging",
+                environment_host="staging.example.com",
+            )
         )
     )
-    staging = await until_synced(client, "staging", (await client.source("shop")).applied)
+    staging = await until_synced(client, "staging", (await client.call(ShowSource("shop"))).applied)
     assert [httpx.URL(url).host for url in staging.urls] == ["staging.example.com"]
     async with httpx.AsyncClient(base_url=f"http://127.0.0.1:{cluster.http_port()}") as http_client:
         for host, service in (("shop.example.com", "web"), ("staging.example.com", "web-staging")):
@@ -184,19 +195,19 @@ async def test_environment_is_isolated_from_production_and_seeded_from_its_backu
     output = await query_database(cluster, "db", "db.mill")
     assert "alice\n" in output
     (service_address,) = re.findall(r"\(([0-9.]+):5432\)", output)
-    (container,) = (await client.service("db")).allocations
+    (container,) = (await client.call(ShowService("db"))).allocations
     for address in (service_address, container.address.partition(":")[0]):
         assert "Connection refused" in await query_database(cluster, "db-staging", address)
 
-    await run_volume_job(client, "backup", "rows-staging")
+    await run_volume_job(client, BackUpVolume("rows-staging"))
     (production_directory,) = list_volume_dirs(cluster, "rows")
     (production_directory / "rows").write_text("alice\nbob\n")
-    (backup,) = (await client.volume("rows")).backups
+    (backup,) = (await client.call(ShowVolume("rows"))).backups
     output = await run_mill(cluster, "volume", "restore", "rows-staging", "--from", "rows")
     assert f"rows-staging: restored ({backup.id}" in output
     assert read_volume_file(cluster, "rows-staging", "rows") == "alice\n", "as of the backup"
-    await run_volume_job(client, "backup", "rows-staging")
-    assert len((await client.volume("rows-staging")).backups) == 2
-    assert (await client.volume("rows")).backups == (backup,)
+    await run_volume_job(client, BackUpVolume("rows-staging"))
+    assert len((await client.call(ShowVolume("rows-staging"))).backups) == 2
+    assert (await client.call(ShowVolume("rows"))).backups == (backup,)
     assert list_volume_dirs(cluster, "rows") == [production_directory]
     assert read_volume_file(cluster, "rows", "rows") == "alice\nbob\n"

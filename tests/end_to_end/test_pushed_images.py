@@ -10,6 +10,8 @@ from pathlib import Path
 import httpx
 import pytest
 
+from reconciler.api.calls.images import ListImages, PruneImages
+from reconciler.api.calls.services import ShowService
 from reconciler.api.client.connection import RequestRejectedError
 from reconciler.api.types.rows import ImageRow
 from tests.end_to_end.conftest import EndToEndCluster, eventually
@@ -32,7 +34,9 @@ APP = """service "web" {
 
 async def find_pushed_image(cluster: EndToEndCluster, node: str) -> ImageRow | None:
     async with cluster.client(node) as client:
-        return next((row for row in (await client.images()).images if row.tag == "v1"), None)
+        return next(
+            (row for row in (await client.call(ListImages())).images if row.tag == "v1"), None
+        )
 
 
 async def test_pushed_image_runs_on_all_nodes_and_survives_loss_of_a_replica(
@@ -46,7 +50,9 @@ async def test_pushed_image_runs_on_all_nodes_and_survives_loss_of_a_replica(
     steps = await cluster.deploy(APP)
     assert steps[-1][1].outcome == "deployed"
     async with cluster.client() as client:
-        assert len((await client.service("web")).allocations) == 3, "one never got the push"
+        assert len((await client.call(ShowService("web"))).allocations) == 3, (
+            "one never got the push"
+        )
 
     async def replica_nodes() -> tuple[str, ...]:
         current = await find_pushed_image(cluster, "node-1")
@@ -86,7 +92,7 @@ async def test_pushed_image_runs_on_all_nodes_and_survives_loss_of_a_replica(
 
     await eventually(is_replicated_again, 120.0)
     async with cluster.client(survivor) as client:
-        names = {row.name for row in (await client.images()).images}
+        names = {row.name for row in (await client.call(ListImages())).images}
     assert "team/web" in names
     assert "other" not in names, "the upload was incomplete"
 
@@ -103,9 +109,9 @@ async def test_prune_via_follower_frees_disk_and_keeps_running_images(
     assert any(cluster.dev.data_dir.glob(manifest))
     leader = await cluster.leader()
     async with cluster.client(next(n for n in cluster.dev.node_names if n != leader)) as client:
-        assert "unused" not in [image.tag for image in (await client.prune_images()).images]
-        response = await client.prune_images(all=True)
-        tags = [row.tag for row in (await client.images()).images]
+        assert "unused" not in [image.tag for image in (await client.call(PruneImages())).images]
+        response = await client.call(PruneImages(all=True))
+        tags = [row.tag for row in (await client.call(ListImages())).images]
     assert "unused" in [image.tag for image in response.images]
     assert [node.error for node in response.nodes] == ["", "", ""]
     assert ("running" in tags, "unused" in tags) == (True, False)

@@ -8,7 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from reconciler.api.calls.cluster import ShowStatus
 from reconciler.api.calls.deploys import CancelDeploy
+from reconciler.api.calls.sources import AddSource, RemoveSource, ShowSource
 from reconciler.api.types.sources import AddSourceRequest
 from tests.end_to_end.conftest import EndToEndCluster, eventually
 from tests.git.push_cluster import init_clone
@@ -24,8 +26,8 @@ async def test_push_through_a_follower_says_what_it_waits_for(
 ) -> None:
     app = await init_clone(tmp_path / "app")
     async with cluster.client() as client:
-        await client.add_source(AddSourceRequest(name="slow", url="mill://slow"))
-        leader = (await client.status()).leader
+        await client.call(AddSource(AddSourceRequest(name="slow", url="mill://slow")))
+        leader = (await client.call(ShowStatus())).leader
     follower = next(name for name in cluster.dev.node_names if name != leader)
     url = cluster.dev.api_url(follower).replace("://", f"://x:{cluster.bootstrap.token}@")
     pushes = []
@@ -58,7 +60,7 @@ async def test_push_through_a_follower_says_what_it_waits_for(
         finally:
             registry.stalled.clear()
             async with cluster.client() as client:
-                await client.remove_source("slow", prune=True)
+                await client.call(RemoveSource("slow", prune=True))
             for push in pushes:
                 await push.communicate()
 
@@ -81,8 +83,8 @@ async def test_push_is_deployed_when_receiving_node_dies(
         )
 
     async with cluster.client() as client:
-        await client.add_source(AddSourceRequest(name="app", url="mill://app"))
-        leader = (await client.status()).leader
+        await client.call(AddSource(AddSourceRequest(name="app", url="mill://app")))
+        leader = (await client.call(ShowStatus())).leader
     commit = await app.commit(app=manifest)
     victim = next(name for name in cluster.dev.node_names if name != leader)
     other = next(name for name in cluster.dev.node_names if name not in (leader, victim))
@@ -90,7 +92,7 @@ async def test_push_is_deployed_when_receiving_node_dies(
 
     async def has_new_head() -> bool:
         async with cluster.client(other) as client:
-            source = await client.source("app")
+            source = await client.call(ShowSource("app"))
             return source.head == commit
 
     await eventually(has_new_head)
@@ -99,7 +101,7 @@ async def test_push_is_deployed_when_receiving_node_dies(
 
     async def is_deployed(head: str) -> bool:
         async with cluster.client(other) as client:
-            source = await client.source("app")
+            source = await client.call(ShowSource("app"))
             return source.status == "synced" and source.applied == head
 
     await eventually(lambda: is_deployed(commit))
@@ -119,7 +121,7 @@ async def test_push_is_deployed_when_receiving_node_dies(
     head = (await app.git("rev-parse", "FETCH_HEAD"))[1].strip()
     await eventually(lambda: is_deployed(head))
     async with cluster.client(other) as client:
-        source = await client.source("app")
-        await client.remove_source("app", prune=True)
+        source = await client.call(ShowSource("app"))
+        await client.call(RemoveSource("app", prune=True))
     assert source.kept_on
     assert victim not in source.kept_on

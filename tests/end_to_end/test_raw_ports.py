@@ -9,6 +9,10 @@ from pathlib import Path
 import pytest
 
 from examples.demo.images import python_image
+from reconciler.api.calls.cluster import ShowStatus
+from reconciler.api.calls.plans import PlanDeploy
+from reconciler.api.calls.routes import ListRoutes
+from reconciler.api.client import build_manifest_call
 from reconciler.api.client.connection import RequestRejectedError
 from reconciler.executor.agent.health_probes import PORT_OPEN_WAIT_MS
 from tests.end_to_end.conftest import EndToEndCluster, eventually
@@ -46,12 +50,16 @@ async def test_raw_port_is_served_on_every_node_unless_already_in_use(
         async with cluster.client() as client:
 
             async def plan_warns_of_conflict() -> bool:
-                plan = await client.plan(
-                    {
-                        "a.mill": SERVICE.format(name="db", port=port).replace(
-                            "REG", cluster.registry
-                        )
-                    }
+                plan = await client.call(
+                    build_manifest_call(
+                        PlanDeploy,
+                        {
+                            "a.mill": SERVICE.format(name="db", port=port).replace(
+                                "REG", cluster.registry
+                            )
+                        },
+                        None,
+                    )
                 )
                 return list(plan.warnings) == [
                     f"tcp port {port} of db is already in use on node-2 by {process_name}: db is "
@@ -63,7 +71,7 @@ async def test_raw_port_is_served_on_every_node_unless_already_in_use(
             steps = await cluster.deploy(SERVICE.format(name="db", port=port))
             assert [phase for phase, _ in steps][-2:] == ["routed", "done"]
             assert [probe_port(f"127.0.0.{node}", port) for node in (1, 3)] == [b"HTTP/1.1 200"] * 2
-            (row,) = (await client.routes()).ports
+            (row,) = (await client.call(ListRoutes())).ports
             assert (row.service, row.to, row.address) == ("db", 3000, f"127.0.0.1:{port}")
             warning = (
                 f"node-2: tcp port {port} on 127.0.0.2 is already in use by {process_name}: "
@@ -71,7 +79,7 @@ async def test_raw_port_is_served_on_every_node_unless_already_in_use(
             )
 
             async def has_warning() -> bool:
-                return warning in (await client.status()).warnings
+                return warning in (await client.call(ShowStatus())).warnings
 
             await eventually(has_warning)
     await eventually(lambda: probe_port("127.0.0.2", port) == b"HTTP/1.1 200")

@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 import pytest
 
+from reconciler.api.calls.deploys import ListDeploys
 from reconciler.api.client import DeployOptions
 from tests.end_to_end import load as loads
 from tests.end_to_end.conftest import EndToEndCluster, eventually
@@ -93,7 +94,9 @@ async def test_deploy_outcome_and_duration_match_rehearsal(
             if case.fault == CRASHES:
                 await eventually(lambda: is_latest_deploy_done(client, reverts=True))
             record = next(
-                candidate for candidate in (await client.deploys()).deploys if not candidate.reverts
+                candidate
+                for candidate in (await client.call(ListDeploys())).deploys
+                if not candidate.reverts
             )
             failed = traffic.failures[before:]
             with capsys.disabled():
@@ -118,5 +121,5 @@ async def test_deploy_outcome_and_duration_match_rehearsal(
 
 
 async def is_latest_deploy_done(client: object, *, reverts: bool) -> bool:
-    deploy = (await client.deploys()).deploys[0]
+    deploy = (await client.call(ListDeploys())).deploys[0]
     return bool(deploy.reverts) == reverts and deploy.outcome == "deployed"

@@ -11,6 +11,8 @@ from pathlib import Path
 import httpx
 import pytest
 
+from reconciler.api.calls.services import ShowService
+from reconciler.api.calls.volumes import DeleteVolume, ListVolumes
 from tests.end_to_end.conftest import EndToEndCluster, run_cluster
 from tests.git.push_cluster import UserClone, init_clone
 from tests.images.build import LayerFile, build_image, build_layer, push_image
@@ -198,7 +200,7 @@ async def test_files_return_from_each_replica_and_silencing_restarts_nothing(
         user = User(cluster, await init_clone(tmp_path / "shop"))
 
         async def list_allocs() -> list[str]:
-            rows = (await client.service("web")).allocations
+            rows = (await client.call(ShowService("web"))).allocations
             return sorted(row.id for row in rows if row.status == "healthy")
 
         async def run_script(alloc: str, text: str) -> str:
@@ -230,5 +232,5 @@ async def test_files_return_from_each_replica_and_silencing_restarts_nothing(
         assert output.split() == writers
         assert not find_warnings(await user.mill("status"), "web")
         for rescue in re.findall(r"web\.\w{8}", await user.mill("volume", "list")):
-            await client.delete_volume(rescue)
-        assert not (await client.volumes()).left
+            await client.call(DeleteVolume(rescue))
+        assert not (await client.call(ListVolumes())).left

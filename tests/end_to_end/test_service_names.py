@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from reconciler.api.calls.services import ShowService
 from reconciler.edge.envoy.process import EnvoyProcess
 from reconciler.node.config import NodeConfig, load_node_config
 from tests.end_to_end.conftest import EndToEndCluster
@@ -36,7 +37,7 @@ async def test_single_replica_is_reached_without_envoy_except_while_it_is_replac
 ) -> None:
     assert (await cluster.deploy(MANIFEST % 1))[-1][0] == "done"
     async with cluster.client() as client:
-        (alloc,) = (await client.service("caller")).allocations
+        (alloc,) = (await client.call(ShowService("caller"))).allocations
     config = load_node_config(cluster.dev.data_dir / alloc.node / "node.json")
     caller = await asyncio.to_thread(
         ServiceCaller.resolve, config.network_layout, alloc.id, "db.mill", 3000

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from reconciler.api.calls.services import ListServices
 from tests.end_to_end.conftest import EndToEndCluster
 from tests.failures.rows import covers
 
@@ -43,7 +44,7 @@ async def test_singleton_never_runs_twice_when_its_node_process_dies(
     await cluster.deploy(MANIFEST)
     (first,) = find_singleton_pids()
     async with cluster.client("node-1") as client:
-        (row,) = (await client.services()).services
+        (row,) = (await client.call(ListServices())).services
     node = row.allocations[0].node
     os.kill(cluster.pid(node), signal.SIGKILL)
     seen = {first}

@@ -11,6 +11,10 @@ import signal
 
 import pytest
 
+from reconciler.api.calls.cluster import ShowStatus
+from reconciler.api.calls.secrets import SetSecret
+from reconciler.api.calls.services import ListServices
+from reconciler.api.types.rows import SetSecretRequest
 from reconciler.fsm.codec import decode_state_snapshot
 from reconciler.raft import snapshot
 from tests.end_to_end.conftest import EndToEndCluster, eventually, eventually_ignoring_errors
@@ -36,22 +40,22 @@ async def test_all_watchers_are_current_after_snapshot_install_on_idle_cluster(
 ) -> None:
     await cluster.deploy(MANIFEST_WITHOUT_SECRET)
     async with cluster.client("node-1") as client:
-        leader = (await client.status()).leader
+        leader = (await client.call(ShowStatus())).leader
     lagging_node = next(n for n in ("node-3", "node-2") if n != leader)
     via_node = next(n for n in ("node-1", "node-2") if n != lagging_node)
     os.kill(cluster.pid(lagging_node), signal.SIGKILL)
     while (await cluster.deploy(EXTENDED_MANIFEST))[-1][0] != "done":
         pass  # the deploy needed the stopped node and was rolled back
     async with cluster.client(via_node) as client:
-        before = (await client.status()).index
+        before = (await client.call(ShowStatus())).index
         await _force_log_compaction(cluster, via_node)
-        final_index = (await client.status()).index
+        final_index = (await client.call(ShowStatus())).index
     installed = cluster.dev.data_dir / lagging_node / "log" / "snapshot"
     await cluster.dev.start(lagging_node)
 
     async def has_caught_up() -> bool:
         async with cluster.client(lagging_node) as client:
-            return (await client.services(stale=True)).index >= final_index
+            return (await client.call(ListServices(), stale=True)).index >= final_index
 
     await eventually_ignoring_errors(has_caught_up)
     decoded = snapshot.decode_snapshot(installed.read_bytes(), str(installed))
@@ -68,7 +72,7 @@ async def test_all_watchers_are_current_after_snapshot_install_on_idle_cluster(
 
     await eventually(has_three_replicas)
     async with cluster.client(lagging_node) as client:
-        names = [s.name for s in (await client.services(stale=True)).services]
+        names = [s.name for s in (await client.call(ListServices(), stale=True)).services]
         assert names == ["api", "late", "web"]
         async with contextlib.aclosing(client.follow_events(after=0)) as events:
             first = await anext(events)
@@ -81,7 +85,10 @@ async def _force_log_compaction(cluster: EndToEndCluster, via_node: str) -> None
     async with cluster.client(via_node) as client:
         for number in range(0, 280, 8):
             await asyncio.gather(
-                *(client.set_secret(f"filler.{number % 16 + n}", text) for n in range(8))
+                *(
+                    client.call(SetSecret(f"filler.{number % 16 + n}", SetSecretRequest(text)))
+                    for n in range(8)
+                )
             )
 
 

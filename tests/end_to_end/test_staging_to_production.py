@@ -12,6 +12,8 @@ import pytest
 
 from reconciler.api.calls.plans import PlanSourceRollback
 from reconciler.api.calls.releases import ListReleases
+from reconciler.api.calls.secrets import SetSecret
+from reconciler.api.types.rows import SetSecretRequest
 from tests.end_to_end.conftest import EndToEndCluster
 from tests.end_to_end.gitea_team import Team, gitea
 from tests.end_to_end.task_helpers import run_mill
@@ -44,7 +46,7 @@ async def test_commit_goes_through_staging_checks_and_approval_to_production_and
     for name, tag in (("api", "v1"), ("web", "v1"), ("web", "v2")):
         team.publish_image(name, tag, tag)
     async with cluster.client() as client:
-        await client.set_secret("forge.token", gitea.token)
+        await client.call(SetSecret("forge.token", SetSecretRequest(gitea.token)))
     # Staging never polls, so it learns of a push only from Gitea's webhook.
     await team.add_source(
         "staging",

@@ -8,6 +8,9 @@ from pathlib import Path
 
 import pytest
 
+from reconciler.api.calls.secrets import ListSecrets, SetSecret
+from reconciler.api.calls.services import ListServices
+from reconciler.api.types.rows import SetSecretRequest
 from reconciler.dev.cluster import (
     DevCluster,
     DevClusterOptions,
@@ -43,7 +46,7 @@ async def test_cluster_restarts_with_its_services_and_reset_leaves_nothing(
             await cluster.deploy(MANIFEST_WITHOUT_SECRET)
             async with cluster.client() as client:
                 for number in range(20):
-                    await client.set_secret(f"before-{number}", "x")
+                    await client.call(SetSecret(f"before-{number}", SetSecretRequest("x")))
             assert find_host_resources(dev.resource_name_tag)
         assert find_host_resources(dev.resource_name_tag) == [], "containers stop with the cluster"
         corrupt_journal(dev, "node-3")
@@ -72,7 +75,7 @@ async def _check_corrupt_node_rejoins(cluster: EndToEndCluster) -> None:
     with pytest.raises(Conflict, match="node of mill dev"):
         NodeInstallation(dev.data_dir / "node-3").load_config()  # as `mill agent --data` does
     async with cluster.client() as client:
-        await client.set_secret("meanwhile", "x")
+        await client.call(SetSecret("meanwhile", SetSecretRequest("x")))
     await asyncio.to_thread(send_control_command, dev.data_dir, "start", "node-3", "--rejoin")
     await eventually(lambda: _has_secret(cluster, "node-3", "meanwhile"), 120.0)
     await eventually(lambda: is_cluster_healthy(cluster, "node-1"), 120.0)
@@ -83,7 +86,7 @@ async def _check_corrupt_node_rejoins(cluster: EndToEndCluster) -> None:
 
 async def _is_fully_serving(cluster: EndToEndCluster) -> bool:
     async with cluster.client() as client:
-        services = (await client.services()).services
+        services = (await client.call(ListServices())).services
     healthy = [a for s in services for a in s.allocations if a.status == "healthy"]
     return len(healthy) == 3 and len(await responding_allocs(cluster.http_port())) == 2
 
@@ -92,7 +95,7 @@ async def _has_secret(cluster: EndToEndCluster, via_node: str, secret: str) -> b
     """Return True if the node lists the secret."""
     async with cluster.client(via_node) as client:
         try:
-            return secret in {row.name for row in (await client.secrets()).secrets}
+            return secret in {row.name for row in (await client.call(ListSecrets())).secrets}
         except MillError:
             return False
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from reconciler.api.calls.services import ListServices
 from tests.end_to_end.conftest import EndToEndCluster
 from tests.end_to_end.task_helpers import run_mill
 
@@ -35,7 +36,7 @@ async def test_migration_runs_first_and_its_failure_leaves_services_unchanged(
     assert phases[-1] == "done"
     assert phases.index("task") < phases.index("starting")
     async with cluster.client() as client:
-        [before] = (await client.services()).services
+        [before] = (await client.call(ListServices())).services
     assert not before.stopped, "earlier tests have removed services of this name"
     for command, timeout, reason in (
         ("exit 3", "1m", "exited with code 3"),
@@ -46,7 +47,7 @@ async def test_migration_runs_first_and_its_failure_leaves_services_unchanged(
         assert last_step.service == "migrate"
         assert reason in last_step.reason
     async with cluster.client() as client:
-        [after] = (await client.services()).services
+        [after] = (await client.call(ListServices())).services
     assert after == before
 
     code, out, errors = await run_mill(cluster, "run", "migrate")

@@ -14,6 +14,7 @@ from pathlib import Path
 import httpx
 import pytest
 
+from reconciler.api.calls.events import ListEvents
 from reconciler.api.calls.sources import ListSources
 from reconciler.api.calls.tasks import ListTasks
 from tests.end_to_end.conftest import EndToEndCluster, eventually, run_cluster
@@ -148,7 +149,7 @@ class Shop:
     async def _list_work(self) -> set[tuple[str, str, object]]:
         """Return each recent build, and each container of a service or task."""
         async with self._cluster.client() as client:
-            events = (await client.events()).events
+            events = (await client.call(ListEvents())).events
             tasks = (await client.call(ListTasks())).tasks
         builds = [row for row in events if row.data.get("phase") == "building"]
         containers = (await self.run("ps -q")).split()

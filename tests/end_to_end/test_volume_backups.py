@@ -12,6 +12,17 @@ from pathlib import Path
 
 import pytest
 
+from reconciler.api.calls.backups import (
+    BackUpVolume,
+    RestoreVolume,
+    SetBackupStore,
+    ShowBackupStore,
+    ShowBackupStorePassword,
+    VerifyVolumeBackup,
+)
+from reconciler.api.calls.images import ListImages
+from reconciler.api.calls.secrets import SetSecret, ShowSecret
+from reconciler.api.types.rows import SetSecretRequest
 from reconciler.api.types.volumes import SetBackupStoreRequest
 from tests.docs.sections import read_blocks
 from tests.end_to_end.conftest import EndToEndCluster, eventually, run_cluster
@@ -96,38 +107,38 @@ async def test_services_and_data_are_restored_from_only_store_and_password(
         run_cluster(tmp_path / "first", registry, nodes=1) as old_cluster,
         old_cluster.client() as client,
     ):
-        await client.set_secret("api.key", "kept")
+        await client.call(SetSecret("api.key", SetSecretRequest("kept")))
         await push_with_skopeo(old_cluster, web_image, tmp_path / "image")
         assert (await old_cluster.deploy(STACK))[-1][0] == "done"
         (list_volume_dirs(old_cluster, "files")[0] / "photo").write_bytes(b"of a cat")
-        store_info = await client.set_store(SetBackupStoreRequest(location=str(store)))
+        store_info = await client.call(SetBackupStore(SetBackupStoreRequest(location=str(store))))
         rows = list_volume_dirs(old_cluster, "db")[0] / "rows"
         rows.write_text("poison\n")  # it loads, but the service does not start on it
-        await run_volume_job(client, "backup", "db")
-        *_, refusal = [step async for step in client.run_volume_backup_job("db", "restore")]
+        await run_volume_job(client, BackUpVolume("db"))
+        *_, refusal = [step async for step in client.follow_job(RestoreVolume("db"))]
         assert "db does not start on the restored data" in refusal.reason
         assert list_volume_dirs(old_cluster, "db") == [rows.parent]
         rows.write_text("alice\n")
         snapshots = {
-            volume: (await run_volume_job(client, "backup", volume)).snapshot
+            volume: (await run_volume_job(client, BackUpVolume(volume))).snapshot
             for volume in ("files", "db")
         }
         (list_volume_dirs(old_cluster, "db")[0] / "rows").write_text("spoilt\n")
-        assert (await run_volume_job(client, "verify", "db")).snapshot == snapshots["db"]
+        assert (await run_volume_job(client, VerifyVolumeBackup("db"))).snapshot == snapshots["db"]
         assert (list_volume_dirs(old_cluster, "db")[0] / "rows").read_text() == "spoilt\n", (
             "nobody touched it"
         )
 
         async def is_backup_complete() -> bool:
-            status = await client.store()
+            status = await client.call(ShowBackupStore())
             return status.cluster_backup is not None and not status.without_image
 
         await eventually(is_backup_complete)
-        assert (await client.store_password()).password == store_info.password
+        assert (await client.call(ShowBackupStorePassword())).password == store_info.password
         shutil.copytree(store / "cluster", tmp_path / "last cluster backup")
         assert (await old_cluster.deploy(LATE_STACK))[-1][0] == "done"
         (list_volume_dirs(old_cluster, "late")[0] / "rows").write_text("bob\n")
-        await run_volume_job(client, "backup", "late")
+        await run_volume_job(client, BackUpVolume("late"))
     shutil.rmtree(store / "cluster")
     (tmp_path / "last cluster backup").rename(store / "cluster")
 
@@ -141,7 +152,7 @@ async def test_services_and_data_are_restored_from_only_store_and_password(
         ):
             result = await run_documented_recovery(new_cluster, tmp_path, str(location), password)
             assert result.returncode == code, result.stderr
-        assert not (await client.store()).location, "a failure changes nothing"
+        assert not (await client.call(ShowBackupStore())).location, "a failure changes nothing"
         config = store / "volumes/files/config"
         config.rename(tmp_path / "config")
         config.write_bytes(bytes(200))
@@ -159,9 +170,11 @@ async def test_services_and_data_are_restored_from_only_store_and_password(
             assert result.returncode == 0, result.stdout + result.stderr
             assert "services: 3 of 3 healthy" in result.stdout
         assert (await curl(new_cluster.http_port(), "pushed.test")).endswith("200")
-        assert [row.digest for row in (await client.images()).images] == [web_image.digest]
+        assert [row.digest for row in (await client.call(ListImages())).images] == [
+            web_image.digest
+        ]
         assert (list_volume_dirs(new_cluster, "files")[-1] / "photo").read_bytes() == b"of a cat"
         assert (list_volume_dirs(new_cluster, "db")[-1] / "rows").read_text() == "alice\n"
-        assert (await client.secret("api.key")).value == "kept"
+        assert (await client.call(ShowSecret("api.key"))).value == "kept"
         assert (await new_cluster.deploy(LATE_STACK))[-1][0] == "done"
         assert (list_volume_dirs(new_cluster, "late")[-1] / "rows").read_text() == "bob\n"

@@ -7,6 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from reconciler.api.calls.cluster import ShowStatus
+from reconciler.api.calls.deploys import RestartServices
+from reconciler.api.calls.services import ShowService
+from reconciler.api.calls.volumes import DeleteVolume, KeepOrphanedData, ListVolumes, ShowVolume
 from reconciler.api.client import Client
 from reconciler.api.client.connection import RequestRejectedError
 from reconciler.api.types.volumes import VolumeRow
@@ -40,13 +44,13 @@ async def test_volume_data_survives_update_restart_agent_crash_and_move(
 
     async def read_rows() -> list[str]:
         async with Client(addresses, cluster.bootstrap.token) as client:
-            volume = await client.volume("db")
+            volume = await client.call(ShowVolume("db"))
         return (volume_dir(cluster, volume) / "rows").read_text().split()
 
     async def is_healthy() -> bool:
         async with Client(addresses, cluster.bootstrap.token) as client:
             try:
-                return (await client.service("db")).replicas.healthy == 1
+                return (await client.call(ShowService("db"))).replicas.healthy == 1
             except MillError:
                 return False  # another leader is being elected
 
@@ -55,9 +59,11 @@ async def test_volume_data_survives_update_restart_agent_crash_and_move(
     assert (await cluster.deploy(DB.format(version="v2", size="1M")))[-1][0] == "done"
     assert await read_rows() == ["v1", "v2"]
     async with Client(addresses, cluster.bootstrap.token) as client:
-        assert [event async for event in client.restart("db")][-1].event == "done"
+        assert [event async for event in client.start_deploy(RestartServices("db", wait=True))][
+            -1
+        ].event == "done"
         assert await read_rows() == ["v1", "v2", "v2"]
-        before = await client.volume("db")
+        before = await client.call(ShowVolume("db"))
 
         config = str(cluster.dev.data_dir / before.node / "node.json")
         await terminate_node_processes(config, signal.SIGKILL)
@@ -69,7 +75,7 @@ async def test_volume_data_survives_update_restart_agent_crash_and_move(
         steps = [step async for step in client.move_volume("db", target_node)]
         assert steps[-1].phase == "done", steps
         assert await read_rows() == ["v1", "v2", "v2", "v2"]
-        after = await client.volume("db")
+        after = await client.call(ShowVolume("db"))
         assert (after.node, after.copies[0].node) == (target_node, before.node)
 
         marker = cluster.dev.data_dir / target_node / "log" / OLD_DISK_MARKER_FILE
@@ -82,10 +88,10 @@ async def test_volume_data_survives_update_restart_agent_crash_and_move(
         (volume_dir(cluster, after) / "much").write_bytes(b"x" * 900_000)
         await eventually(lambda: _has_warning(client, "volume db on"), 120)
         with pytest.raises(RequestRejectedError, match="used by db"):
-            await client.delete_volume("db")
+            await client.call(DeleteVolume("db"))
         await cluster.deploy("", prune=True)
         assert volume_dir(cluster, after).is_dir(), "a prune keeps it"
-        await client.delete_volume("db")
+        await client.call(DeleteVolume("db"))
         await eventually(lambda: _has_no_volumes(client))
     await eventually(lambda: not list(cluster.dev.data_dir.glob("node-*/volumes/db.*")))
 
@@ -107,26 +113,26 @@ service "cache" {{
             steps = await cluster.deploy(text.format(version=version, volume=""))
             assert any("/rows, which is not on a volume" in str(event) for event in steps)
         await eventually(lambda: _has_orphaned_volumes(client))
-        adopted = await client.keep_volume("cache")
+        adopted = await client.call(KeepOrphanedData("cache"))
         assert adopted.line == 'volume "cache" { path = "/rows"; size = "5Gi" }'
         await cluster.deploy(text.format(version="v3", volume=adopted.line))
-        volume = await client.volume("cache")
+        volume = await client.call(ShowVolume("cache"))
         assert (volume_dir(cluster, volume) / "all").read_text().split() == ["v1", "v3"]
         await eventually(lambda: _has_orphaned_volumes(client))
-        (orphan,) = (await client.volumes()).left
-        await client.delete_volume(orphan.id)
-        assert not (await client.volumes()).left
+        (orphan,) = (await client.call(ListVolumes())).left
+        await client.call(DeleteVolume(orphan.id))
+        assert not (await client.call(ListVolumes())).left
         await cluster.deploy("", prune=True)
-        await client.delete_volume("cache")
+        await client.call(DeleteVolume("cache"))
 
 
 async def _has_orphaned_volumes(client: Client) -> bool:
-    return bool((await client.volumes()).left)
+    return bool((await client.call(ListVolumes())).left)
 
 
 async def _has_warning(client: Client, text: str) -> bool:
-    return any(text in warning for warning in (await client.status()).warnings)
+    return any(text in warning for warning in (await client.call(ShowStatus())).warnings)
 
 
 async def _has_no_volumes(client: Client) -> bool:
-    return not (await client.volumes()).volumes
+    return not (await client.call(ListVolumes())).volumes

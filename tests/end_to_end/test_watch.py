@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from reconciler.api.calls.cluster import ShowStatus
+from reconciler.api.calls.deploys import ListDeploys
 from tests.end_to_end.conftest import EndToEndCluster, eventually
 from tests.end_to_end.load import TWO_CLIENTS, WORKERS, generate_load
 
@@ -32,14 +34,14 @@ async def test_crash_after_switch_fails_only_in_flight_requests(cluster: EndToEn
         assert steps[-1][1].outcome == "deployed"
 
         async def is_rolled_back() -> bool:
-            newest = (await client.deploys()).deploys[0]
+            newest = (await client.call(ListDeploys())).deploys[0]
             return newest.origin.kind == "watch" and newest.outcome == "deployed"
 
         await eventually(is_rolled_back)
         sent = traffic.sent
         await eventually(lambda: traffic.sent > sent + 200)
-        rollback, failed, *_ = (await client.deploys()).deploys
-        assert any(rollback.id in warning for warning in (await client.status()).warnings)
+        rollback, failed, *_ = (await client.call(ListDeploys())).deploys
+        assert any(rollback.id in warning for warning in (await client.call(ShowStatus())).warnings)
     await cluster.deploy("", prune=True)  # also clears the warning
     assert (rollback.reverts, failed.reverted_by) == (failed.id, rollback.id)
     assert "exited with code" in rollback.reason
@@ -65,11 +67,11 @@ async def test_healthy_version_that_fails_requests_is_rolled_back(cluster: EndTo
         await cluster.deploy(manifest("v2", 'FAIL_PERCENT = "30"'))
 
         async def is_rolled_back() -> bool:
-            newest = (await client.deploys()).deploys[0]
+            newest = (await client.call(ListDeploys())).deploys[0]
             return newest.origin.kind == "watch" and newest.outcome == "deployed"
 
         await eventually(is_rolled_back)
-        reason = (await client.deploys()).deploys[0].reason
+        reason = (await client.call(ListDeploys())).deploys[0].reason
         traffic.require_version("v1")
         failures, sent = len(traffic.failures), traffic.sent
         await eventually(lambda: traffic.sent > sent + 50)

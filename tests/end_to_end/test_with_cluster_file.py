@@ -16,6 +16,7 @@ import pytest
 import pytest_asyncio
 
 from reconciler.api.calls.cluster_file import ApplyClusterFile, ExportClusterFile
+from reconciler.api.calls.sources import ShowSource
 from reconciler.api.types.cluster_file import ClusterFileRequest
 from reconciler.errors import MillError
 from tests.docs.pages import find_fenced_blocks
@@ -47,9 +48,9 @@ async def test_staging_guide_is_set_up_through_a_follower(
     async with cluster.client(follower) as client:
         await client.call(ApplyClusterFile(ClusterFileRequest(text="cluster {}", prune=True)))
         applied = await client.call(ApplyClusterFile(ClusterFileRequest(text=text)))
-        prod = await client.source("prod")
+        prod = await client.call(ShowSource("prod"))
         assert (prod.gates.after, prod.gates.approval) == ("staging", True)
-        assert (await client.source("staging")).environment_host == "staging.localhost"
+        assert (await client.call(ShowSource("staging"))).environment_host == "staging.localhost"
         assert len(applied.backup_password) == 35
         assert list(tmp_path.rglob("config"))
         exported = (await client.call(ExportClusterFile())).text

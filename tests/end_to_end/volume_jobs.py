@@ -3,6 +3,7 @@ from __future__ import annotations
 import contextlib
 from pathlib import Path
 
+from reconciler.api.calls import Stream
 from reconciler.api.client import Client
 from reconciler.api.sse import ProgressEventData
 from tests.end_to_end.conftest import EndToEndCluster
@@ -21,8 +22,8 @@ def publish_shell(registry: str, tag: str = "v1", **run: object) -> None:
     push_image(f"http://{registry}", "shell", tag, build_image([build_layer(files)], config))
 
 
-async def run_volume_job(client: Client, job: str, volume: str) -> ProgressEventData:
-    steps = [step async for step in client.run_volume_backup_job(volume, job)]
+async def run_volume_job(client: Client, job: Stream[ProgressEventData]) -> ProgressEventData:
+    steps = [step async for step in client.follow_job(job)]
     assert steps[-1].phase == "done", steps[-1].reason
     return steps[-1]
 

@@ -120,9 +120,9 @@ def _init_with_conflicting_prefix(machines: LabCluster) -> None:
     rejected = machines.run_mill(1, *args)
     assert rejected.returncode == 6, rejected.stdout + rejected.stderr
     assert "10.77.0.0/16 and 10.64.0.0/10 on eth0" in rejected.stderr
-    assert "mill init --prefix " in rejected.stderr
+    assert "mill init --cidr " in rejected.stderr
     assert not machines.installation(1).config_path.exists()
-    machines.init(1, "--prefix", "10.42.0.0/16")
+    machines.init(1, "--cidr", "10.42.0.0/16")
 
 
 def _kill_agent_during_startup(machines: LabCluster, number: int) -> None:

@@ -20,7 +20,7 @@ def test_firewall_that_drops_tunnel_traffic_is_reported_with_fix(
     make_machines: LabClusterFactory,
 ) -> None:
     machines = make_machines(2)
-    machines.init(1, "--clear")
+    machines.init(1, "--no-encryption")
     machines.join(2)
     machines.wait_until(lambda: machines.is_ready({1, 2}, voters=1))
     assert machines.run_mill(1, "doctor").stdout.startswith("  no problems found\n")

@@ -27,7 +27,7 @@ LAYERS = [
     {"alarms", "api.types", "log_export"},
     {"api"},
     {"api.client"},
-    {"api.server", "api.connection"},
+    {"api.server"},
     {"ui"},
     {"node"},
     {"machine"},

@@ -33,6 +33,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from msgspec.structs import asdict, replace
 
+from reconciler.api.calls.certificates import ConfigureAcme
 from reconciler.errors import MillError
 from reconciler.executor.agent.backups.cluster_backups import MAX_CLUSTER_BACKUPS
 from reconciler.executor.requests import ConfigureAcmeRequest
@@ -181,13 +182,15 @@ class AgeingCluster:
         (self.work_dir / "store").mkdir()
         await self.mill("volume", "store", str(self.work_dir / "store"))
         async with self.cluster.client() as client:
-            await client.set_certificates(
-                ConfigureAcmeRequest(
-                    authority=authority.directory,
-                    contact=("ops@example.com",),
-                    agree=True,
-                    root=authority.pebble.root,
-                    addresses=("any",),
+            await client.call(
+                ConfigureAcme(
+                    ConfigureAcmeRequest(
+                        authority=authority.directory,
+                        contact=("ops@example.com",),
+                        agree=True,
+                        root=authority.pebble.root,
+                        addresses=("any",),
+                    )
                 )
             )
         await self.deploy_release()

@@ -21,6 +21,7 @@ from pathlib import Path
 
 import pytest
 
+from reconciler.api.calls.services import ShowService
 from tests.end_to_end.conftest import EndToEndCluster, run_cluster, try_start_node
 from tests.images.build import BuiltTestImage, LayerFile, build_image, build_layer, push_image
 from tests.images.busybox import find_busybox
@@ -194,7 +195,7 @@ async def lose_leaders(team: Team) -> None:
 
     async def is_stopped() -> bool:
         async with team.cluster.client() as client:
-            return not (await client.service(SERVICE)).replicas.healthy
+            return not (await client.call(ShowService(SERVICE))).replicas.healthy
 
     await team.write("c")
     killer = asyncio.create_task(team.kill_leader_when(is_backing_up))

@@ -23,6 +23,10 @@ from pathlib import Path
 
 import pytest
 
+from reconciler.api.calls.backups import ShowBackupStore, ShowBackupStorePassword
+from reconciler.api.calls.secrets import SetSecret
+from reconciler.api.calls.volumes import ShowVolume
+from reconciler.api.types.rows import SetSecretRequest
 from tests.end_to_end.conftest import EndToEndCluster, run_cluster
 from tests.images.build import push_image
 from tests.images.registry import local_registry
@@ -191,10 +195,10 @@ async def test_backup_brings_the_application_back(tmp_path: Path, name: str) -> 
                 cluster.client() as client,
                 asyncio.timeout(AUTOMATIC_VERIFICATION_TIMEOUT_S),
             ):
-                while not (volume := await client.volume("data")).tried:
+                while not (volume := await client.call(ShowVolume("data"))).tried:
                     assert not volume.verification_failure + volume.verification_not_run
                     await asyncio.sleep(1)
-                password = (await client.store_password()).password
+                password = (await client.call(ShowBackupStorePassword())).password
             print(f"{name}: automatic verification passed")
 
             is_mysql = "MYSQL" in engine.env
@@ -387,7 +391,10 @@ async def test_automatic_test_yields_to_a_backup_and_its_failure_is_shown(tmp_pa
 async def _wait_for_cluster_backup(cluster: EndToEndCluster) -> None:
     """Wait until the store has a backup of the cluster that began after the call."""
     async with cluster.client() as client, asyncio.timeout(180):
-        await client.set_secret("last.change", "made")
+        await client.call(SetSecret("last.change", SetSecretRequest("made")))
         changed_at = datetime.now(UTC)
-        while datetime.fromisoformat((await client.store()).cluster_backup) <= changed_at:
+        while (
+            datetime.fromisoformat((await client.call(ShowBackupStore())).cluster_backup)
+            <= changed_at
+        ):
             await asyncio.sleep(1)

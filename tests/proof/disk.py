@@ -22,6 +22,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
+from reconciler.api.calls.images import ListImages
 from tests.end_to_end.conftest import EndToEndCluster, run_cluster
 from tests.images.busybox import find_busybox
 
@@ -122,7 +123,7 @@ async def prove(cluster: EndToEndCluster, app: Path, builds: int, payload_mib: i
     print(f"after mill images prune: {format_usage(data)}")
     kept = min(builds, KEPT_REVISIONS)
     async with cluster.client() as client:
-        images = (await client.images()).images
+        images = (await client.call(ListImages())).images
     assert [image.used for image in images] == [True] * kept, images
     assert count_unpacked(data) == kept
     payloads = [

@@ -23,7 +23,9 @@ import httpx
 import pytest
 
 from reconciler.api.calls.alarms import ListAlarms
+from reconciler.api.calls.secrets import SetSecret
 from reconciler.api.calls.task_runs import StartTaskRun
+from reconciler.api.types.rows import SetSecretRequest
 from reconciler.dev.cluster import find_node_pids
 from reconciler.executor.agent.logfile import read_last_lines
 from reconciler.executor.requests import StartTaskRunRequest
@@ -298,7 +300,9 @@ async def test_victoria_logs_gets_every_line_after_a_wrong_path_and_tenant(
     path = "/insert/opentelemetry/v1/logs"
     async with run_cluster(tmp_path / "dev", registry, nodes=1) as cluster:
         async with cluster.client() as client:
-            await client.set_secret("login", base64.b64encode(b"mill:hunter2").decode())
+            await client.call(
+                SetSecret("login", SetSecretRequest(base64.b64encode(b"mill:hunter2").decode()))
+            )
             await deploy(cluster, build_manifest("/v1/logs", "7"))
             await client.call(StartTaskRun(StartTaskRunRequest(task="odd")))
         await wait_for_alarms(cluster, "is failing .*HTTP 400: unsupported path")

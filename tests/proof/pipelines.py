@@ -23,6 +23,9 @@ from pathlib import Path
 import httpx
 
 from reconciler.api.address import address_to_base_url
+from reconciler.api.calls.deploys import ListDeploys
+from reconciler.api.calls.services import ListServices
+from reconciler.api.calls.sources import AddSource, ShowSource
 from reconciler.api.client import Client
 from reconciler.api.types.rows import DeployRecord
 from reconciler.api.types.sources import AddSourceRequest
@@ -98,8 +101,8 @@ async def run_pushes(
 
     Commits pushed to `unhealthy` at the same time must never go live.
     """
-    await client.add_source(AddSourceRequest(name="ill", url=unhealthy.url, poll="1s"))
-    created = await client.add_source(AddSourceRequest(name="app", url=app.url, poll="1h"))
+    await client.call(AddSource(AddSourceRequest(name="ill", url=unhealthy.url, poll="1s")))
+    created = await client.call(AddSource(AddSourceRequest(name="app", url=app.url, poll="1h")))
     assert isinstance(created.webhook_secret, str)
     iteration = 0
     async with httpx.AsyncClient() as forge:
@@ -138,14 +141,14 @@ async def run_pushes(
 
             async def is_synced(commit: str = commit) -> bool:
                 try:
-                    source = await client.source("app")
+                    source = await client.call(ShowSource("app"))
                 except MillError:
                     return False  # retry with the next leader
                 return (source.status, source.applied) == ("synced", commit)
 
             await eventually(call_webhook)
             await eventually(is_synced, 120.0)
-    services = (await client.services()).services
+    services = (await client.call(ListServices())).services
     assert all(item.revision == 0 for item in services if item.name == "ill"), services
     return iteration
 
@@ -192,7 +195,7 @@ async def main(minutes: float) -> int:
                             )
                             kills += 1
                     stop.set()
-                deploys = (await client.deploys(limit=DEPLOY_LIST_LIMIT)).deploys
+                deploys = (await client.call(ListDeploys(limit=DEPLOY_LIST_LIMIT))).deploys
                 pairs = count_overlapping_pairs(deploys)
                 print(
                     f"{sum((item.result() for item in ci), Counter())} by pipelines, "

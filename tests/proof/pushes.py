@@ -16,6 +16,9 @@ import tempfile
 from collections import Counter
 from pathlib import Path
 
+from reconciler.api.calls.cluster import ShowStatus
+from reconciler.api.calls.deploys import ListDeploys
+from reconciler.api.calls.sources import AddSource, ShowSource
 from reconciler.api.client import Client
 from reconciler.api.types.rows import DeployRecord
 from reconciler.api.types.sources import AddSourceRequest
@@ -45,7 +48,7 @@ async def main(kills: int) -> int:
             _push(app, registry, 0)
             addresses = [cluster.dev.api_url(name) for name in cluster.dev.node_names]
             async with Client(addresses, cluster.bootstrap.token) as client:
-                await client.add_source(AddSourceRequest(name="app", url=app.url, poll="1s"))
+                await client.call(AddSource(AddSourceRequest(name="app", url=app.url, poll="1s")))
                 await eventually(lambda: _is_synced(client, app.head()))
                 pushing = asyncio.create_task(_keep_pushing(app, registry))
                 for number in range(1, kills + 1):
@@ -60,7 +63,9 @@ async def main(kills: int) -> int:
                 with contextlib.suppress(asyncio.CancelledError):
                     await pushing
                 await eventually(lambda: _is_synced(client, app.head()), 120.0)
-                return _report_results(app, (await client.deploys(limit=DEPLOY_LIST_LIMIT)).deploys)
+                return _report_results(
+                    app, (await client.call(ListDeploys(limit=DEPLOY_LIST_LIMIT))).deploys
+                )
 
 
 def _push(app: GitWorkTree, registry: str, number: int) -> None:
@@ -85,7 +90,7 @@ async def _keep_pushing(app: GitWorkTree, registry: str) -> None:
 
 async def _is_synced(client: Client, commit: str) -> bool:
     try:
-        source = await client.source("app")
+        source = await client.call(ShowSource("app"))
     except MillError:
         return False
     return (source.status, source.applied) == ("synced", commit)
@@ -93,7 +98,7 @@ async def _is_synced(client: Client, commit: str) -> bool:
 
 async def _wait_for_phase(client: Client, step: str) -> None:
     """Wait until a deploy reaches the phase `step`."""
-    after = (await client.status()).index
+    after = (await client.call(ShowStatus())).index
     async with asyncio.timeout(120), contextlib.aclosing(client.follow_events(after)) as events:
         async for event in events:
             if event.data.get("phase") == step:
@@ -123,7 +128,7 @@ async def kill_and_restart_leader(cluster: EndToEndCluster, client: Client) -> s
 
 async def _leader(client: Client) -> str:
     try:
-        return (await client.status()).leader or ""
+        return (await client.call(ShowStatus())).leader or ""
     except MillError:
         return ""
 

@@ -17,6 +17,7 @@ from pathlib import Path
 
 import pytest
 
+from reconciler.api.calls.services import ShowService
 from reconciler.api.types.rows import AllocationRow
 from tests.end_to_end.conftest import run_cluster
 from tests.images.build import LayerFile, push_image
@@ -201,7 +202,7 @@ class Database:
 
     async def list_allocs(self) -> list[AllocationRow]:
         async with self.site.cluster.client() as client:
-            return list((await client.service(self.name)).allocations)
+            return list((await client.call(ShowService(self.name))).allocations)
 
     async def has_status(self, *statuses: str, restarts: int = 0) -> bool:
         allocs = await self.list_allocs()

@@ -18,6 +18,13 @@ from pathlib import Path
 import pytest
 
 from reconciler.api.calls.alarms import ListAlarms
+from reconciler.api.calls.backups import (
+    BackUpVolume,
+    RestoreVolume,
+    SetBackupStore,
+    ShowBackupStore,
+)
+from reconciler.api.calls.volumes import ShowVolume
 from reconciler.api.types.volumes import SetBackupStoreRequest
 from reconciler.executor.agent.backups.file_backups import MAX_PAUSE_S
 from tests.end_to_end.conftest import EndToEndCluster, eventually, run_cluster
@@ -96,12 +103,12 @@ async def test_service_answers_and_is_restored_while_the_store_is_slow_silent_or
         ):
             await cluster.deploy(MANIFEST)
             store = SetBackupStoreRequest(location=s3.location, key=s3.key)
-            await client.set_store(store)
+            await client.call(SetBackupStore(store))
             (directory,) = list_volume_dirs(cluster, "files")
             (directory / "large").write_bytes(data := os.urandom(40 << 20))
             async with time_requests(cluster) as durations:
                 s3.delay_s = 0.2
-                await run_volume_job(client, "backup", "files")
+                await run_volume_job(client, BackUpVolume("files"))
                 s3.delay_s, s3.fault = 0, s3.stall_uploads
                 (directory / "large").write_text("small")
                 backup = await start_mill(cluster, "volume", "backup", "files")
@@ -112,8 +119,10 @@ async def test_service_answers_and_is_restored_while_the_store_is_slow_silent_or
                 output, _ = await backup.communicate()
                 assert b"no space left in the backup store" in output
             assert max(durations) < MAX_PAUSE_S
-            assert "backups will fail" in "".join((await client.set_store(store)).warnings)
-            await run_volume_job(client, "restore", "files")
+            assert "backups will fail" in "".join(
+                (await client.call(SetBackupStore(store))).warnings
+            )
+            await run_volume_job(client, RestoreVolume("files"))
             assert (list_volume_dirs(cluster, "files")[-1] / "large").read_bytes() == data
 
 
@@ -136,19 +145,22 @@ async def test_rebuild_reports_the_stores_error_takes_a_new_key_and_notices_the_
                 return await start_mill(new, "restore", "--from", s3.location, *files, *options)
 
             async def list_cluster_backups() -> tuple[object, ...]:
-                return (await old_client.store()).cluster_backups
+                return (await old_client.call(ShowBackupStore())).cluster_backups
 
             await old.deploy(MANIFEST)
             store = SetBackupStoreRequest(location=s3.location, key=s3.key, password=PASSWORD)
-            await old_client.set_store(store)
+            await old_client.call(SetBackupStore(store))
             (list_volume_dirs(old, "files")[0] / "page").write_text("saved")
-            await run_volume_job(old_client, "backup", "files")
+            await run_volume_job(old_client, BackUpVolume("files"))
             await eventually(list_cluster_backups)
             s3.fault = lambda _, key: faulty_s3.UNAVAILABLE if "files/data/" in key else None
             first = await rebuild()
             while b"The service is unavailable" not in (line := await first.stdout.readline()):
                 assert line, "the command ended without the store's error"
-            assert "The service is unavailable" in (await new_client.volume("files")).progress
+            assert (
+                "The service is unavailable"
+                in (await new_client.call(ShowVolume("files"))).progress
+            )
             first.terminate()
             await first.communicate()
 
@@ -158,7 +170,9 @@ async def test_rebuild_reports_the_stores_error_takes_a_new_key_and_notices_the_
             assert (second.returncode, "tokens: none restored" in output) == (0, True), output
             assert (list_volume_dirs(new, "files")[-1] / "page").read_text() == "saved"
 
-            await old_client.set_store(SetBackupStoreRequest(location=s3.location, key=s3.key))
+            await old_client.call(
+                SetBackupStore(SetBackupStoreRequest(location=s3.location, key=s3.key))
+            )
             names = {(await cluster.status()).cluster for cluster in (old, new)}
 
             async def do_both_name_the_other() -> bool:

@@ -17,6 +17,8 @@ from collections.abc import AsyncIterator, Iterable, Mapping
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
+from reconciler.api.calls.logs import StreamAccessLog
+from reconciler.api.calls.services import ShowService
 from reconciler.api.client import Client
 from tests.end_to_end.conftest import EndToEndCluster, run_cluster
 from tests.images.build import publish_demo_images
@@ -94,17 +96,17 @@ class MillSite:
         )
         assert events[-1][0] == "done", events
         self._initial_allocs = {
-            item.id for item in (await self._client.service("site")).allocations
+            item.id for item in (await self._client.call(ShowService("site"))).allocations
         }
 
     async def has_ended(self) -> int:
-        allocs = (await self._client.service("site")).allocations
+        allocs = (await self._client.call(ShowService("site"))).allocations
         return sum(alloc.restarts if alloc.id in self._initial_allocs else 1 for alloc in allocs)
 
     async def count_drops_by_crashed_replicas(self, path: str) -> int:
-        allocs = (await self._client.service("site")).allocations
+        allocs = (await self._client.call(ShowService("site"))).allocations
         crashed = {alloc.id for alloc in allocs if alloc.restarts}
-        rows = self._client.stream_access_log("site", status="5xx")
+        rows = self._client.stream(StreamAccessLog("site", status="5xx"))
         entries = [json.loads(row.line) async for row in rows]
         return sum(entry["path"] == path and entry.get("alloc") in crashed for entry in entries)
 

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from reconciler.api.calls.volumes import ShowVolume
 from tests.end_to_end.conftest import run_cluster
 from tests.images.build import push_image
 from tests.images.registry import local_registry
@@ -69,7 +70,7 @@ async def test_cancelled_restore_and_move_keep_every_row(tmp_path: Path, name: s
             await site.administer("insert into ledger values (1);")
             query = f"{engine.count} select count(*) from bulk;"
             async with cluster.client() as client:
-                before = await client.volume("data")
+                before = await client.call(ShowVolume("data"))
 
             restore = asyncio.create_task(site.mill("volume", "restore", "data", succeeds=False))
             restic = await pause_child(site, b"restic", b"dump")

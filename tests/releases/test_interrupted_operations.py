@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Iterator
 from pathlib import Path
 
-import httpx
 import pytest
 
 from reconciler.errors import MillError, NotFound
@@ -61,25 +60,12 @@ def test_release_is_refused_if_the_source_is_suspended_while_it_plans(stack: Sta
     assert "approval" in [item["kind"] for item in stack.show()["obstacles"]]
 
 
-def test_release_is_refused_by_a_pending_check_and_on_an_older_server(stack: Stack) -> None:
+def test_release_is_refused_by_a_pending_check(stack: Stack) -> None:
     for command in (*FORGE, "git gate prod --checks test"):
         stack.reader.read(f"mill {command}")
     push(stack)
     release = f"mill git release prod --commit {stack.git('rev-parse', 'HEAD')}"
     assert "--now skips every gate" in stack.reader.run(release).stderr
-    send = stack.cluster.network.send
-
-    async def omit_release_steps(request: httpx.Request) -> httpx.Response:
-        response = await send(request)
-        if not request.url.path.endswith("/plan"):
-            return response
-        await response.aread()
-        plan = response.json()
-        del plan["next_release"]
-        return httpx.Response(200, json=plan)
-
-    stack.cluster.network.send = omit_release_steps
-    assert "the server runs an older version" in stack.reader.run(release).stderr
 
 
 def test_wait_fails_if_the_watch_outlasts_its_timeout(stack: Stack) -> None:

@@ -148,24 +148,6 @@ def test_script_approves_behind_a_running_deploy_but_does_not_retry(tmp_path: Pa
         assert stack.is_serving("blog", "post")
 
 
-def test_older_server_refuses_each_expected_commit(tmp_path: Path) -> None:
-    with held_stack(tmp_path) as stack:
-        head = stack.show()["head"]
-        send = stack.cluster.network.send
-
-        async def send_unknown_parameter(request: httpx.Request) -> httpx.Response:
-            if {"next", "commit"} & {*request.url.params}:
-                request.url = request.url.copy_with(params={"unknown": "1"})
-            return await send(request)
-
-        stack.cluster.network.send = send_unknown_parameter
-        assert "older version" in stack.run(RELEASE, yes).stderr
-        for command in ("resume", "sync"):
-            assert stack.run(f"mill git {command} prod --commit {head}").code != 0
-        stack.cluster.network.send = send
-        assert_still_held(stack)
-
-
 @pytest.mark.parametrize("has_run_on_staging", [True, False])
 def test_tag_that_staging_skipped_says_so_and_how_to_go_on(
     tmp_path: Path, has_run_on_staging: bool

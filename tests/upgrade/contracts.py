@@ -89,7 +89,7 @@ FULL_MANIFESTS = (
 
 def describe_contracts() -> JsonObject:
     """Return a description of all public interfaces."""
-    from reconciler.api.client.connection import Refused, exit_code
+    from reconciler.api.client.connection import RequestRejectedError, exit_code_for_error
     from reconciler.api.server.app import CALLS
     from reconciler.api.server.openapi import build_openapi_document
     from reconciler.api.types.answers import Problem
@@ -101,7 +101,10 @@ def describe_contracts() -> JsonObject:
     )
     return {
         "commands": dict(describe_commands("mill", cli)),
-        "exit codes": {str(problem.status): exit_code(Refused(problem)) for problem in problems},
+        "exit codes": {
+            str(problem.status): exit_code_for_error(RequestRejectedError(problem))
+            for problem in problems
+        },
         "api": _strip_descriptions(json.loads(msgspec.json.encode(build_openapi_document(CALLS)))),
         "language": {text: parse_manifest(text) for text in sample_manifests()},
     }

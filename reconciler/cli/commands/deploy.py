@@ -559,7 +559,7 @@ def _build_deploy_request(
 
 
 def _fetch_environment_variables(settings: CliSettings, environment: str) -> dict[str, str]:
-    """Return the variables of the source that `--environment` selects, even from an older node.
+    """Return the variables of the source that `--environment` selects.
 
     The result is empty for an unknown or ambiguous name, which the cluster then rejects.
     """
@@ -723,7 +723,7 @@ async def _fetch_address_lines(client: Client, transcript: DeployProgressFormatt
     try:
         response = await client.call(ListRoutes())
     except MillError:
-        return []  # an older node lacks this endpoint; the deploy still succeeded
+        return []  # the deploy still succeeded
     return transcript.format_changed_service_addresses(response.routes, response.ports or ())
 
 

@@ -11,6 +11,7 @@ from pathlib import Path
 import httpx
 import pytest
 
+from reconciler.api.calls.tokens import ListTokens
 from reconciler.api.types.tokens import TokenRow
 from tests.docs.sections import read_blocks
 from tests.end_to_end.busy_shop import BusyShop, open_shop, read_steps
@@ -250,7 +251,7 @@ async def sign_in(shop: BusyShop, provider: FakeOidcProvider, group: str) -> Tok
 
 async def find_session(shop: BusyShop, group: str) -> TokenRow | None:
     async with shop.cluster.client() as client:
-        rows = (await client.tokens()).tokens
+        rows = (await client.call(ListTokens())).tokens
     return next((row for row in rows if row.name == f"{group}@example.com"), None)
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from reconciler.api.calls.volumes import ListVolumes, ShowVolume
 from reconciler.api.types.volumes import VolumeResponse, VolumeRow
 from tests.docs.sections import read_blocks
 from tests.end_to_end.busy_shop import BusyShop, open_shop, push_shop_image, read_steps
@@ -94,12 +95,12 @@ async def test_shop_survives_the_loss_of_a_machine_and_of_the_cluster(
 
 async def list_volumes(shop: BusyShop) -> tuple[VolumeRow, ...]:
     async with shop.cluster.client() as client:
-        return (await client.volumes()).volumes
+        return (await client.call(ListVolumes())).volumes
 
 
 async def read_volume(shop: BusyShop, name: str) -> VolumeResponse:
     async with shop.cluster.client() as client:
-        return await client.volume(name)
+        return await client.call(ShowVolume(name))
 
 
 async def find_left_data(shop: BusyShop, path: str) -> str:
@@ -107,7 +108,11 @@ async def find_left_data(shop: BusyShop, path: str) -> str:
 
     async def list_ids() -> list[str]:
         async with shop.cluster.client() as client:
-            return [row.id for row in (await client.volumes()).left if row.path.startswith(path)]
+            return [
+                row.id
+                for row in (await client.call(ListVolumes())).left
+                if row.path.startswith(path)
+            ]
 
     await wait_until(list_ids, f"the data of {path}")
     return (await list_ids())[0]
