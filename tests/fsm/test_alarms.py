@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_alarms import MAX_SENT_NOTIFICATIONS
-from reconciler.fsm.apply_secrets import non_container_secret_users
+from reconciler.fsm.apply_secrets import map_non_container_secret_users
 from reconciler.fsm.state_records import AlarmChange, DeployTrigger, SentNotification
 from reconciler.language.spec import AlarmSpec
 from tests.fsm.machine import FsmDriver, make_cluster
@@ -27,7 +27,7 @@ def test_receiver_holds_its_secret_and_bounded_notifications_until_removed() -> 
         machine, AlarmChange(alarm="team", action="create", spec=TEAM_RECEIVER, owner="shop")
     )
     assert machine.state.alarms["team"].owner == "shop"
-    assert non_container_secret_users(machine.state, "url") == ["alarm team"]
+    assert map_non_container_secret_users(machine.state)["url"] == {"alarm team"}
     notifications = [
         SentNotification(
             to="team slack", alarm=f"service:{number}", severity="now", what="", at_ms=number

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from reconciler.executor.leader.builds import rank_build_nodes
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_images import images_still_to_build
-from reconciler.fsm.apply_secrets import non_container_secret_users
+from reconciler.fsm.apply_secrets import map_non_container_secret_users
 from reconciler.fsm.state_records import DeployFailure, DeployTrigger, ReplicaSlot, ServiceChange
 from reconciler.language.spec import ImageBuildSpec, ServiceSpec, encode_canonical_spec, spec_hash
 from tests.fsm.machine import FsmDriver, make_service
@@ -78,10 +78,10 @@ def test_secret_used_only_by_a_build_counts_as_in_use() -> None:
     machine.add_node(1)
     web = replace(make_built_service("web"), build=ImageBuildSpec(content="c", secrets=("npm",)))
     deploy = start_build_deploy(machine, web)
-    assert non_container_secret_users(machine.state, "npm") == ["web"]
+    assert map_non_container_secret_users(machine.state)["npm"] == {"web"}
     assert not machine.submit(c.RollBackDeploy(deploy, DeployFailure(reason="x")))
     assert not machine.submit(c.EndRollback(deploy, "rolled_back"))
-    assert non_container_secret_users(machine.state, "npm") == []
+    assert "npm" not in map_non_container_secret_users(machine.state)
 
 
 def test_builds_prefer_previous_builder_and_spread_across_nodes() -> None:

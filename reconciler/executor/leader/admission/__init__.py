@@ -7,7 +7,6 @@ Runs on the leader. Start with `DeployAdmission._run_stages` in `deploy_admissio
 | When does a request get its turn? | `deploy_operations`, `predeploy_builds` |
 | Which stages does it pass? | `deploy_admission`, `stage_types` |
 | Which commands start its deploy? | `deploy_commands` |
-| Which workloads run now? | `running_workloads` |
 | **1. What does it want to run?** | `read_stage`, `change_requests` |
 | What does its manifest say? | `manifest_parser_pool`, `git_reference_values` |
 | Which secrets does it set? | `declared_secrets`, `sops_decryption` |

@@ -13,7 +13,7 @@ from reconciler.executor.leader.admission.log_exports import LogExportForbiddenE
 from reconciler.executor.leader.admission.source_protection import SourceProtectedError
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
-from reconciler.fsm.apply_secrets import non_container_secret_users
+from reconciler.fsm.apply_secrets import map_non_container_secret_users
 from reconciler.fsm.project_membership import ProjectSecretOwnership
 from reconciler.fsm.state_records import DeployTrigger, FieldChange, ReleaseGates, Source, Token
 from reconciler.language.preview_rewriting import PreviewNamespace
@@ -109,7 +109,7 @@ async def test_only_an_admin_or_a_source_sends_a_secret_to_a_new_url(
     await harness.deploy(text, privileged=True)
     with pytest.raises(ManifestForbiddenError, match="admin role"):
         await harness.admit(WITH_HEADER.replace("Api-Key", "Referer"))
-    assert non_container_secret_users(harness.cluster.state, "login") == ["log export out"]
+    assert map_non_container_secret_users(harness.cluster.state)["login"] == {"log export out"}
     await harness.deploy(text.replace("url", "access = true; url"))
     moved = text.replace("logs.test", "other.test")
     with pytest.raises(ManifestForbiddenError, match="admin role"):
