@@ -26,7 +26,7 @@ from reconciler.net.tcp_sockets import (
     list_listening_ports,
     list_tcp_connections,
 )
-from reconciler.plan.alloc_stops import get_stop_timeout_ms
+from reconciler.plan.alloc_stops import get_stop_timeout_ms, list_stop_specs
 from reconciler.util.asyncio_helpers import completes_within
 
 log = structlog.get_logger()
@@ -75,9 +75,8 @@ class ReplacedConnectionCloser:
                     tasks.pop(alloc_id).cancel()
                 for alloc_id in replaced.keys() - tasks.keys():
                     if self._state.spec_of_alloc(replaced[alloc_id]):
-                        timeout_s = get_stop_timeout_ms(self._state, replaced[alloc_id]) / 1000
                         tasks[alloc_id] = group.create_task(
-                            self._close_connections(replaced[alloc_id], timeout_s)
+                            self._close_connections(self._state, replaced[alloc_id])
                         )
 
     def _find_replaced_allocs(self) -> dict[str, Allocation]:
@@ -97,13 +96,15 @@ class ReplacedConnectionCloser:
             if not alloc.standby_for  # it is about to take over
         }
 
-    async def _close_connections(self, alloc: Allocation, stop_timeout_s: float) -> None:
+    async def _close_connections(self, state: State, alloc: Allocation) -> None:
         """Close each connection that is still used for new calls, between two of them. Nothing
         else ends the other connections of a standby, so those are closed when a stopping container
         would be killed: after one `stop_timeout` to drain, and another to exit.
         """
+        drain_s = max(spec.drain_timeout_ms for spec in list_stop_specs(state, alloc)) / 1000
+        stop_timeout_s = get_stop_timeout_ms(state, alloc) / 1000
         await completes_within(MAX_ENVOY_WAIT_S, self.envoy_is_current.wait())
-        await asyncio.sleep(stop_timeout_s + GRACE_PERIOD_S)
+        await asyncio.sleep(drain_s + GRACE_PERIOD_S)
         deadline = monotonic()
         must_close_all = alloc.standby
         while True:

@@ -41,6 +41,8 @@ from reconciler.language.source_text_and_errors import DiagnosticError, quote_fo
 from reconciler.language.spec import (
     DEFAULT_CPU_MILLI,
     DEFAULT_MEMORY_BYTES,
+    DEFAULT_STOP_TIMEOUT_MS,
+    STATED_DEFAULT_STOP_TIMEOUT_MS,
     CpuOrigin,
     EnvVar,
     HealthCheckSpec,
@@ -261,7 +263,7 @@ SERVICE_SCHEMA = BlockSchema(
         ),
         "standby": AttributeSchema("standby", read_bool, "false", value_formatting.format_bool),
         "stop_timeout": AttributeSchema(
-            "stop_timeout_ms", read_duration_ms, '"30s"', value_formatting.format_duration
+            "stop_timeout_ms", read_duration_ms, '"1m"', value_formatting.format_stop_timeout
         ),
     },
     {
@@ -360,6 +362,8 @@ def read_service_block(cursor: ManifestReadCursor, block: Block) -> ServiceSpec 
         "routes": tuple(sorted(parsed_blocks_of_type(values, "routes", Route))),
         "listens": tuple(sorted(listens)),
     }
+    if values.get("stop_timeout_ms") == DEFAULT_STOP_TIMEOUT_MS and not values["routes"]:
+        values["stop_timeout_ms"] = STATED_DEFAULT_STOP_TIMEOUT_MS
     return msgspec.convert(values, ServiceSpec)
 
 

@@ -5,7 +5,14 @@ from __future__ import annotations
 import json
 from typing import assert_never
 
-from reconciler.language.spec import LiteralTextPart, SecretRef, ServiceAddressRef, Template
+from reconciler.language.spec import (
+    DEFAULT_STOP_TIMEOUT_MS,
+    STATED_DEFAULT_STOP_TIMEOUT_MS,
+    LiteralTextPart,
+    SecretRef,
+    ServiceAddressRef,
+    Template,
+)
 
 _UNITS_MS = (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1))
 _UNITS_BYTES = (
@@ -58,6 +65,13 @@ def format_duration(ms: int) -> str:
         if ms and ms % factor == 0:
             return f"{ms // factor}{unit}"
     return "0s"
+
+
+def format_stop_timeout(ms: int) -> str:
+    """Format a stored `stop_timeout`. Its default has no single duration."""
+    if ms == DEFAULT_STOP_TIMEOUT_MS:
+        return "default"
+    return format_duration(DEFAULT_STOP_TIMEOUT_MS if ms == STATED_DEFAULT_STOP_TIMEOUT_MS else ms)
 
 
 def format_approximate_duration(seconds: float) -> str:

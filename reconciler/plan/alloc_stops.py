@@ -26,16 +26,22 @@ class _Turn(NamedTuple):
 
 
 def get_stop_timeout_ms(state: State, alloc: Allocation) -> int:
-    """Return the longer `stop_timeout` of an allocation's revision and the live revision.
+    """Return an allocation's time from the stop signal to SIGKILL.
 
-    If a deploy stops the allocation before its switch, that deploy's revision counts too.
     The container may have started with an even longer timeout, which only its node knows.
+    """
+    return max((spec.kill_timeout_ms for spec in list_stop_specs(state, alloc)), default=0)
+
+
+def list_stop_specs(state: State, alloc: Allocation) -> list[ServiceSpec]:
+    """Return the specs whose longest `stop_timeout` applies to an allocation: its own, the live
+    one, and that of a deploy which stops the allocation before its switch.
     """
     specs = [find_spec_of_alloc(state, alloc), state.live_spec(alloc.service)]
     deploy = state.running_deploy_for_workload(alloc.service) if alloc.vacated_ms else None
     if deploy and (change := deploy.find_service_change(alloc.service)):
         specs.append(state.specs.get(change.spec_hash))
-    return max((spec.stop_timeout_ms for spec in specs if spec), default=0)
+    return [spec for spec in specs if spec]
 
 
 def plan_alloc_stop_order(state: State, *nodes: str) -> list[dict[str, float]]:

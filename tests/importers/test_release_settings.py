@@ -97,7 +97,7 @@ def test_procfile_processes_get_their_release_settings(tmp_path: Path) -> None:
     web, *others = read_generated_manifest(tmp_path / "a").services
     assert (web.watch_ms, web.standby, web.singleton) == (60_000, False, False)
     assert {spec.name for spec in others if spec.singleton} == {"a-ticks", "a-clock"}
-    assert {spec.stop_timeout_ms for spec in others} == {30_000}
+    assert {spec.kill_timeout_ms for spec in others} == {30_000}
     assert "a-clock may get no stop signal" in output
 
 

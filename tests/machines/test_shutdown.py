@@ -37,7 +37,7 @@ def test_service_stops_before_its_dependencies_with_own_grace_period() -> None:
         {cluster.state.allocations[alloc].service: grace_s for alloc, grace_s in wave.items()}
         for wave in plan_alloc_stop_order(cluster.state, "node-1")
     ]
-    assert waves == [{"web": 10}, {"api": 10}, {"cache": 10, "db": 60}]
+    assert waves == [{"web": 30}, {"api": 30}, {"cache": 30, "db": 60}]
 
 
 def _worker(name: str, **fields: object) -> ServiceSpec:
@@ -114,7 +114,7 @@ def test_site_with_a_volume_does_not_count_as_a_database() -> None:
     ("spec", "limit_s", "has_leader", "expected_s"),
     [
         (DB, 1800, True, 27),
-        (DB, 50, True, 7),
+        (DB, 70, True, 5),
         (DB, 1800, False, 0),
         (make_service("db", stop_timeout_ms=100_000, **_data("db")), 120, True, 0),
         (_worker("jobs", stop_timeout_ms=3_600_000), 1800, False, 27),

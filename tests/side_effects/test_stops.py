@@ -110,3 +110,25 @@ def test_restart_uses_a_timeout_that_was_raised_after_the_start(world: World) ->
     deploy(world, 1, "30s")
     world.run("mill restart jobs")
     assert world.run("mill ps").count("exited with code 0 after 20.0s") == 2
+
+
+@pytest.mark.parametrize(
+    ("settings", "verdict"),
+    [
+        ("replicas = 1", "exited with code 0 after 20.0s"),
+        ("singleton = true", "exited with code 0 after 20.0s"),
+        ('stop_timeout = "10s"', "killed after its `stop_timeout` of 10s"),
+        ('port = 80; route "jobs.example.com" { }', "killed after its `stop_timeout` of 10s"),
+    ],
+)
+def test_job_gets_longer_only_without_a_route_and_a_stop_timeout(
+    world: World, settings: str, verdict: str
+) -> None:
+    for tag in (1, 2):
+        manifest = f'service "jobs" {{ image = "registry.test/app:{tag}"; QUICK; {settings} }}\n'
+        world.write({"shop/app.mill": manifest})
+        world.run("mill deploy")
+    assert verdict in world.run("mill ps")
+    assert "no changes" in world.run("mill plan").lower()
+    cluster = world.cluster
+    assert cluster.processes[cluster.log.leader].node.ledger.state.format <= WAY_BACK_FORMAT

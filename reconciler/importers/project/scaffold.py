@@ -628,10 +628,6 @@ class _ScaffoldBuilder:
             block.attributes["run"] = "before"
             block.add_comment("Run to completion before a new version receives traffic.", "run")
         else:
-            block.attributes["stop_timeout"] = "30s"
-            block.add_comment(
-                "Time to finish a job after the stop signal, as on Heroku.", "stop_timeout"
-            )
             mark_scheduler(block, process, command)
         return block
 

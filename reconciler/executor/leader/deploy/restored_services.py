@@ -21,7 +21,7 @@ async def wait_for_restored_services(ctx: DeployContext) -> None:
     ledger = ctx.ledger
     deploy_id = ctx.deploy_id
     waiting = list_unhealthy_services(ledger.state, deploy_id)
-    limit_ms = sum(spec.health.deadline_ms + spec.stop_timeout_ms for spec in waiting)
+    limit_ms = sum(spec.health.deadline_ms + spec.kill_timeout_ms for spec in waiting)
     activity = StartActivity(ctx, waiting)
 
     async def wait_while_starting() -> None:

@@ -25,7 +25,7 @@ class StartActivity:
 
     def __init__(self, ctx: DeployContext, specs: Iterable[ServiceSpec]) -> None:
         self._ctx = ctx
-        self._left_s = {s.name: (s.health.deadline_ms + s.stop_timeout_ms) / 1000 for s in specs}
+        self._left_s = {s.name: (s.health.deadline_ms + s.kill_timeout_ms) / 1000 for s in specs}
         self._idle_s = 0.0
 
     @property

@@ -292,7 +292,7 @@ def _drain_timeout_ms(state: State, holder: AllocOrRun) -> int:
     spec = state.spec_of_alloc(holder)
     if spec is not None:
         if _is_service_down(state, holder.service):
-            return min(spec.stop_timeout_ms, MAX_DRAIN_WHILE_DOWN_MS)
+            return min(spec.drain_timeout_ms, MAX_DRAIN_WHILE_DOWN_MS)
         return _drain_timeout_of_spec_ms(state, spec)
     return max(
         (
@@ -307,8 +307,8 @@ def _drain_timeout_ms(state: State, holder: AllocOrRun) -> int:
 def _drain_timeout_of_spec_ms(state: State, spec: ServiceSpec) -> int:
     is_internal_database = is_database(spec) and not spec.listens
     if is_internal_database and not is_meant_to_run(state, spec.name):
-        return min(spec.stop_timeout_ms, MAX_DATABASE_DRAIN_MS)
-    return spec.stop_timeout_ms
+        return min(spec.drain_timeout_ms, MAX_DATABASE_DRAIN_MS)
+    return spec.drain_timeout_ms
 
 
 def _is_service_down(state: State, service: str) -> bool:

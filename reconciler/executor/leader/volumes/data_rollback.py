@@ -210,7 +210,8 @@ async def _stop_workloads(ctx: DeployContext, rollback: DataRollback) -> None:
         await ledger.wait_until(lambda s: not list_containers_in_way(s, ctx.current_deploy_record))
 
     specs = filter(None, (ledger.state.live_spec(change.service) for change in changes))
-    timeout_s = STOP_TIMEOUT_S + sum(2 * spec.stop_timeout_ms for spec in specs) / 1000
+    stops_ms = sum(spec.drain_timeout_ms + spec.kill_timeout_ms for spec in specs)
+    timeout_s = STOP_TIMEOUT_S + stops_ms / 1000
     await completes_within(timeout_s, stop_all())
     if in_way := list_containers_in_way(ledger.state, ctx.current_deploy_record):
         raise _build_failure(rollback, f"{in_way[0].id} on {in_way[0].node} has not stopped")

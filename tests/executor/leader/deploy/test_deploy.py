@@ -12,7 +12,13 @@ from reconciler.executor.leader.deploy.start_activity import MAX_IDLE_S
 from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployFailure, DeployTrigger
-from reconciler.language.spec import HealthCheckSpec, ListenPortSpec, Route, Volume
+from reconciler.language.spec import (
+    DEFAULT_STOP_TIMEOUT_MS,
+    HealthCheckSpec,
+    ListenPortSpec,
+    Route,
+    Volume,
+)
 from tests.edge.dns.lookups import build_dns_zone
 from tests.executor.world import service, slow_start_service, task, virtual_time_world, world
 
@@ -226,6 +232,7 @@ async def test_busy_allocation_stops_soon_if_its_service_is_down_meanwhile(
     [
         ({}, True),
         ({"volumes": ()}, False),
+        ({"volumes": (), "stop_timeout_ms": DEFAULT_STOP_TIMEOUT_MS}, True),
         ({"routes": (Route(host="db.example.com"),)}, False),
         ({"listens": (ListenPortSpec(protocol="tcp", port=5432),)}, False),
     ],
