@@ -32,6 +32,10 @@ FORMAT = 22
 """The data format that this version reads and writes. Incremented by each release that extends a
 stored value, a command or an event. The first release, 4bf61da, has format 1.
 """
+OLDEST_PEER_FORMAT = 18
+"""The data format of the oldest version that may share a cluster with this one. Stored data of
+every format stays readable.
+"""
 
 UPGRADE_HINT = f"upgrade this node, which runs {VERSION}; the data was written by a newer version"
 

@@ -77,7 +77,7 @@ def set_backup_store(state: State, command: c.SetBackupStore) -> State:
         )
     old = state.store.location if state.store else ""
     new = store.location if store else ""
-    if old != new and state.all_nodes_support_format(STORE_HISTORY_FORMAT):
+    if old != new and state.replays_with_format(STORE_HISTORY_FORMAT):
         moved = {
             name: _change_store(backups, old, new)
             for name, backups in state.backups.items()
@@ -147,7 +147,7 @@ def begin_backup_job(state: State, command: c.BeginBackupJob) -> State:
             f"cannot start the backup: {describe_held_volume(command.volume)}",
             f"restore it with: mill volume restore {command.volume}",
         )
-    if state.store and state.all_nodes_support_format(STORE_HISTORY_FORMAT):
+    if state.store and state.replays_with_format(STORE_HISTORY_FORMAT):
         old, new = (own or state.store.location for own in (backups.location, command.location))
         if old != new:  # the manifest's `to` has changed
             backups = _change_store(backups, old, new)
@@ -241,7 +241,7 @@ def find_deploy_blocking_restore(state: State, volume: str) -> str:
     A deploy that has not created the volume yet may be waiting for that data.
     """
     record = state.volumes.get(volume)
-    if not (record and record.node) and state.all_nodes_support_format(NEW_VOLUME_RESTORE_FORMAT):
+    if not (record and record.node) and state.replays_with_format(NEW_VOLUME_RESTORE_FORMAT):
         return ""
     return deploy_using_volumes(state, [volume])
 

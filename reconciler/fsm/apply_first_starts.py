@@ -70,7 +70,7 @@ def end_first_starts(state: State, deploy: Deploy) -> State:
 
 def list_new_volumes_with_data(state: State, deploy: Deploy) -> tuple[str, ...]:
     """Return the sorted names of the volumes that a deploy has created and written to."""
-    if not state.all_nodes_support_format(FIRST_START_FORMAT):
+    if not state.replays_with_format(FIRST_START_FORMAT):
         return ()
     specs = [
         *(state.specs.get(change.spec_hash) for change in deploy.changes),

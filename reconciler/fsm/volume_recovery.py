@@ -100,7 +100,7 @@ def hold_restored_volumes(
             and name not in recorded
         )
         if state.store is None or (
-            is_disposable and not state.all_nodes_support_format(NEW_VOLUME_RESTORE_FORMAT)
+            is_disposable and not state.replays_with_format(NEW_VOLUME_RESTORE_FORMAT)
         ):
             continue
         before = (saved or {}).get(name) or _describe_from_manifest(
@@ -117,7 +117,7 @@ def hold_restored_volumes(
                 since_ms=state.time_ms,
                 node=before.node,
                 had_data=before.has_data and not is_disposable,
-                is_rebuild=is_automatic and state.all_nodes_support_format(TASK_SUCCESS_FORMAT),
+                is_rebuild=is_automatic and state.replays_with_format(TASK_SUCCESS_FORMAT),
             ),
         )
     return replace(state, volumes=volumes, backups=all_backups)

@@ -17,9 +17,9 @@ from reconciler.executor.leader.admission.change_requests import (
 from reconciler.executor.leader.admission.source_protection import SourceProtectedError
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
-from reconciler.fsm.node_versions import OLDEST_PEER_FORMAT
 from reconciler.fsm.state_records import DeployTrigger, ReleaseGates
 from reconciler.language.preview_rewriting import PreviewNamespace
+from reconciler.versioned_structs import OLDEST_PEER_FORMAT
 from tests.executor.admission_harness import AdmissionHarness, service_manifest
 from tests.executor.leader.helpers import push
 

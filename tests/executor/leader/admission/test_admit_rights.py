@@ -16,11 +16,11 @@ from reconciler.executor.leader.admission.change_requests import (
 from reconciler.executor.leader.admission.token_scope import OutsideTokenScopeError
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
-from reconciler.fsm.node_versions import OLDEST_PEER_FORMAT, OutdatedNodeError
 from reconciler.fsm.state_records import DeployTrigger, Preview, Source, WorkloadMoveBetweenSources
 from reconciler.language.preview_rewriting import PreviewNamespace
 from reconciler.language.source_text_and_errors import InvalidManifestError
 from reconciler.plan.capacity import PreviewQuotaExceededError
+from reconciler.versioned_structs import OLDEST_PEER_FORMAT, OutdatedNodeError
 from tests.executor.admission_harness import PINNED, AdmissionHarness, service_manifest
 from tests.executor.leader.helpers import record_push
 from tests.executor.leader.source_with_secrets import (
