@@ -131,7 +131,7 @@ def test_volume_handover_needs_capacity_for_only_one_service() -> None:
     assert not plan.warnings
     baseline = cluster.plan(make_service("sql", cpu_milli=100))
     assert (
-        plan.time_limit_ms(0) == baseline.time_limit_ms(0) + 10_000 + REQUEST_DRAIN_ALLOWANCE_MS
+        plan.time_limit_ms(0) == baseline.time_limit_ms(0) + 30_000 + REQUEST_DRAIN_ALLOWANCE_MS
     )  # plus the time to stop the old service
 
 
