@@ -1495,7 +1495,7 @@ class PreviewSettings(
     - `max_previews`: the maximum number of previews at a time.
     - `secrets`: patterns of the secrets that previews may use.
     - `room_percent`: the share of the cluster's CPU and memory for all previews together.
-    - `seeds_volumes`: preview volumes start from the latest backup.
+    - `seeds_volumes`, `is_seeding_chosen`: see `copies_data`.
     - `tls_secret`: a certificate for all names below `host`.
     - `decisions`: users' decisions to approve or close previews.
     - `auth`: the secret with the users who may open the routes of previews.
@@ -1513,6 +1513,15 @@ class PreviewSettings(
     decisions: tuple[PreviewApprovalDecision, ...] = ()
     auth: str = added_in_format(6, "")
     auth_except: tuple[str, ...] = added_in_format(21, ())
+    is_seeding_chosen: bool = ignorable_by_older_nodes(False)
+
+    @property
+    def copies_data(self) -> bool:
+        """Whether the volumes of new previews start from the latest backup.
+
+        Settings from before format 22 have `seeds_volumes` even if no user chose it.
+        """
+        return self.seeds_volumes and self.is_seeding_chosen
 
 
 class Preview(ImmutableRecord, frozen=True, kw_only=True, since=4, rename={"parent_source": "of"}):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import httpx
 import pytest
 
+from reconciler.fsm import commands as c
 from reconciler.fsm.commands import BeginPreview
 from reconciler.fsm.state_records import Preview, Source
 from reconciler.plan.releases.sync_requests import SyncOptions
@@ -37,7 +38,7 @@ async def test_preview_settings_are_returned_normalized_with_defaults(
         "lifetime": "7d",
         "secrets": ["db.*"],
         "room": 25,
-        "volumes": "backup",
+        "volumes": "empty",
         "tls_secret": "",
         "running": [],
         "waiting": ["pay"],
@@ -151,3 +152,57 @@ async def test_preview_password_needs_its_secret_and_stays_until_removed(
     assert "the previews of shop" in (await api.delete("/v1/secrets/team")).text
     response = await api.put(PREVIEWS_PATH, json={"host": "a.com", "auth": ""})
     assert "auth" not in response.json()["previews"]
+
+
+async def copy_data_into_preview(cluster: ApiTestCluster) -> None:
+    """Start the preview `shop-a`, with a volume that is restored from production's backup."""
+    ledger = cluster.nodes[0].ledger
+    (node,) = ledger.state.nodes
+    preview = Preview(parent_source="shop", ref="refs/heads/a", slug="a")
+    for command in (
+        BeginPreview(Source(name="shop-a", url="https://git.test/shop.git"), preview),
+        c.BeginBackupJob(
+            job="j", kind="restore", volume="rows-a", node=node, like="rows", preview="shop-a"
+        ),
+        c.ActivateRestoredVolume("rows-a", "j", "line"),
+        c.EndBackupJob(volume="rows-a", job="j"),
+    ):
+        await ledger.propose_command(command)
+
+
+@pytest.mark.parametrize("owner", ["previews", "source"])
+async def test_copies_need_a_password_that_stays_as_long_as_they_do(
+    cluster: ApiTestCluster, api: httpx.AsyncClient, owner: str
+) -> None:
+    await upgrade_node_format(cluster.nodes[0].ledger)
+    await api.put("/v1/secrets/team", json={"value": "joe:pw"})
+    source = {"name": "shop", "url": "https://git.test/shop.git", "environment": "staging"}
+    added = await api.post("/v1/sources", json=source | {"environment_host": "s.example.com"})
+    assert added.is_success, added.text
+
+    async def configure(volumes: str, auth: str | None = None) -> httpx.Response:
+        if auth is not None and owner == "source":
+            return await api.put("/v1/sources/shop", json={"auth": auth})
+        password = {} if auth is None else {"auth": auth}
+        return await api.put(PREVIEWS_PATH, json={"host": "a.com", "volumes": volumes, **password})
+
+    assert "without a password" in (await configure("backup")).text
+    assert (await configure("empty", "team")).is_success
+    assert (await configure("backup")).json()["previews"]["volumes"] == "backup"
+    assert "without a password" in (await configure("backup", "")).text
+
+    await copy_data_into_preview(cluster)
+    assert (await configure("empty")).is_success
+    assert "the copied data of shop-a" in (await configure("empty", "")).text
+    await cluster.nodes[0].ledger.propose_command(c.EndPreview("shop-a"))
+    assert (await configure("empty", "")).is_success
+
+
+@pytest.mark.usefixtures("shop_source")
+async def test_copy_without_a_password_is_reported_and_blocks_no_other_setting(
+    cluster: ApiTestCluster, api: httpx.AsyncClient
+) -> None:
+    await api.put(PREVIEWS_PATH, json={"host": "a.com"})
+    await copy_data_into_preview(cluster)
+    response = await api.put(PREVIEWS_PATH, json={"host": "a.com", "most": 2})
+    assert "the open routes of shop-a refuse everyone" in response.json()["previews"]["advice"]

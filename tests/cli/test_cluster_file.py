@@ -11,6 +11,7 @@ import pytest
 from msgspec.structs import force_setattr, replace
 
 from reconciler.api.server.audit_log import AuditLog
+from reconciler.executor.leader.cluster_settings import find_drift
 from reconciler.fsm import commands as c
 from reconciler.fsm.grant_scope import limit_token_to_grants
 from reconciler.fsm.state_records import (
@@ -22,6 +23,7 @@ from reconciler.fsm.state_records import (
     SourceDeployHold,
     Token,
 )
+from reconciler.plan.cluster_file.settings import BlockPath
 from reconciler.versioned_structs import FORMAT
 from tests.api.admission_cluster import (  # noqa: F401
     MODULE_EVENT_LOOP,
@@ -178,7 +180,7 @@ def generate_commands(draw: random.Random, issuer: str) -> list[list[str]]:
         [
             *("git", "previews", "zone", "--host", "*.preview.example.com"),
             *some("--branches|feature/*", "--max|2", "--lifetime|36h", "--secrets|token"),
-            *some("--volumes|empty", "--max-capacity|10", "--tls-secret|token", "--auth|token"),
+            *some("--volumes|backup|--auth|token", "--max-capacity|10", "--tls-secret|token"),
         ],
         ["label", "node-2", "gpu"],
         [
@@ -521,3 +523,13 @@ async def test_file_that_takes_a_role_from_a_group_ends_the_sessions_of_that_rol
         result = await admin.apply(text.replace("ops", "root"))
         assert "single sign-on sessions end: 1" in result.out
         assert [token.name for token in admin.state.tokens.values() if token.issuer] == ["read"]
+
+
+async def test_applied_value_that_has_become_the_default_is_no_drift(connect) -> None:
+    async with connect() as admin:
+        await admin.apply(FILE)
+        applied = admin.state.cluster_file
+        key = BlockPath("previews", next(iter(admin.state.previews))).key
+        settings = applied.settings | {key: applied.settings[key] | {"volumes": "empty"}}
+        state = replace(admin.state, cluster_file=replace(applied, settings=settings))
+        assert find_drift(state) == []

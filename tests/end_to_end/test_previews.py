@@ -105,7 +105,9 @@ async def test_preview_has_own_data_names_and_host_until_branch_is_deleted(shop:
         }
     )
     await client.call(SetSecret("pay.key", SetSecretRequest("live")))
-    await client.call(SetPreviews("shop", ConfigurePreviewsRequest(host="*.preview.example.com")))
+    await client.call(SetSecret("team", SetSecretRequest("joe:pw")))
+    settings = ConfigurePreviewsRequest(host="*.preview.example.com", volumes="backup", auth="team")
+    await client.call(SetPreviews("shop", settings))
 
     preview = await until_synced(client, "shop-feature-login", first)
     assert preview.preview
@@ -114,7 +116,7 @@ async def test_preview_has_own_data_names_and_host_until_branch_is_deleted(shop:
     assert url.startswith("http://feature-login.preview.example.com")
     async with httpx.AsyncClient(base_url=f"http://127.0.0.1:{cluster.http_port()}") as http_client:
         preview_response = await http_client.get(
-            "/", headers={"host": "feature-login.preview.example.com"}
+            "/", headers={"host": "feature-login.preview.example.com"}, auth=("joe", "pw")
         )
         main_response = await http_client.get("/", headers={"host": "shop.example.com"})
     assert ("version=v2" in preview_response.text, "version=v1" in main_response.text) == (

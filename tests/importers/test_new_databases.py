@@ -44,7 +44,7 @@ def test_every_process_is_connected_and_the_queue_has_no_backup(
         assert specs[name].depends_on == ("a-postgres", "a-redis")
     assert specs["a"].routes[0].tls
     assert specs["a-postgres"].volumes[0].backup
-    assert not specs["a-redis"].volumes[0].backup
+    assert specs["a-redis"].volumes[0].needs_backup
     assert "start empty" in output
     assert "mill certificates set" in output
     assert not re.search("TODO|secret set", output)
@@ -83,7 +83,7 @@ def test_every_process_is_connected_and_the_queue_has_no_backup(
             },
             "QUEUE_DATABASE_URL",
             f"postgresql://{LOGIN}_queue",
-            "a preview would run production's queued jobs",
+            "",
         ),
     ],
 )
@@ -128,7 +128,7 @@ def test_databases_of_a_compose_file_are_reused(tmp_path: Path) -> None:
         "REDIS_URL": "redis://queue:6379/0",
         "RQ_REDIS_URL": "redis://queue:6379/0",
     }
-    assert not specs["queue"].volumes[0].backup
+    assert specs["queue"].volumes[0].needs_backup
     assert not specs["admin"].routes
 
 

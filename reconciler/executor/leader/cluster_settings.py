@@ -24,6 +24,7 @@ from reconciler.plan.cluster_file.settings import (
     SOURCE_FIELD_BY_ATTRIBUTE,
     BlockPath,
     omit_defaults,
+    sort_blocks,
 )
 
 _Values = Mapping[str, SettingValue]
@@ -43,7 +44,14 @@ def export_settings(state: State) -> ClusterSettings:
 def find_drift(state: State) -> list[SettingChange]:
     """Return the changes to the settings since the last cluster file was applied, if one was."""
     file = state.cluster_file
-    return list(diff_settings(file.settings, export_settings(state))) if file else []
+    if file is None:
+        return []
+    # A value that the file had to state may have become the default since.
+    applied = {
+        path.key: omit_defaults(path.kind, file.settings[path.key])
+        for path in sort_blocks(file.settings)
+    }
+    return list(diff_settings(applied, export_settings(state)))
 
 
 def format_hosted_url(source: str) -> str:
@@ -165,7 +173,7 @@ def _export_previews(previews: PreviewSettings) -> _Values:
         "max": previews.max_previews,
         "lifetime": format_duration(previews.lifetime_ms),
         "secrets": previews.secrets,
-        "volumes": "backup" if previews.seeds_volumes else "empty",
+        "volumes": "backup" if previews.copies_data else "empty",
         "max_capacity": previews.room_percent,
         "tls_secret": previews.tls_secret,
         "auth": previews.auth,

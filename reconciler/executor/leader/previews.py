@@ -83,7 +83,7 @@ class PreviewOperations(msgspec.Struct, frozen=True):
             preview=namespace,
             variables={**request.variables, **preview_variables(namespace, request.origin.commit)},
         )
-        if state.previews[namespace.parent_source].seeds_volumes:
+        if state.previews[namespace.parent_source].copies_data:
             reading = await self.parser_pool.parse_manifest(request.files, request.variables, name)
             if not reading.problems:
                 reading = await asyncio.to_thread(rewrite_for_project, reading)

@@ -25,7 +25,6 @@ from reconciler.importers.manifest_writer import (
     to_valid_mill_name,
 )
 from reconciler.importers.project.copied_sources import copies_code_from
-from reconciler.importers.project.databases import omit_queue_backup
 from reconciler.importers.project.detected_app import DetectedApp
 from reconciler.importers.project.detection import (
     describe_undetected_project,
@@ -146,8 +145,6 @@ class ComposeProject:
         return import_compose_or_kamal([self._compose], self._files, import_options)
 
     def _apply_options(self, options: ScaffoldOptions, block: ManifestOutputBlock) -> None:
-        if options.databases:
-            omit_queue_backup(block, self._directory)
         if options.domain != ImportOptions().domain:
             # The rest of the note asks whether the port serves HTTP, which a web app does.
             is_settled = _PLACEHOLDER_RE.fullmatch

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
 from typing import NamedTuple
 
 import msgspec
@@ -162,17 +161,6 @@ class Checklist(msgspec.Struct):
     def starts_worker(self) -> bool:
         queues = self.project.dependencies & (DATABASE_QUEUES | REDIS_QUEUES)
         return any(re.search(rf"(?i)\b{name}", self.start) for name in queues)
-
-    def list_preview_todos(self) -> Iterator[str]:
-        if stored := sorted(self.project.dependencies & DATABASE_QUEUES):
-            yield (
-                f"{stored[0]} keeps jobs in the database, so a preview would run production's "
-                "queued jobs from a backup.\n"
-                + format_step(
-                    "If you use previews, start them without data",
-                    "mill git previews SOURCE --volumes empty",
-                )
-            )
 
     def check_client_address(self, pattern: str, expression: str) -> None:
         """Add a TODO if the code gets the client's address in a way that no setting can correct."""

@@ -24,7 +24,6 @@ from reconciler.importers.project.databases import (
     DatabaseServer,
     describe_service,
     find_database_servers,
-    omit_queue_backup,
     read_login,
 )
 from reconciler.importers.project.languages.django import describe_unread_database
@@ -139,7 +138,6 @@ class DatabasePlan(msgspec.Struct):
             return service.name, [], read_login(server, service)
         name = self.reserve_name(server.short_name)
         blocks, login = describe_service(server, name)
-        omit_queue_backup(blocks[-1], self.project.directory)
         return name, blocks, login
 
     def _require_url(self, server: DatabaseServer, variable: str) -> str:

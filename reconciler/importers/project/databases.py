@@ -15,8 +15,6 @@ from reconciler.importers.manifest_writer import (
     generated_secret_block,
     secret_placeholder,
 )
-from reconciler.importers.project.directory import ProjectDirectory, list_dependencies
-from reconciler.importers.project.procfiles import read_procfile
 from reconciler.importers.project.tested_setups import (
     MONGODB_URL,
     MYSQL_URL,
@@ -179,10 +177,6 @@ def describe_service(
     backup = create_backup_block()
     if server.dump:
         backup.attributes["dump"] = server.dump
-        backup.add_comment(
-            "A preview starts from this backup, and so needs this database's password.\n"
-            "Use `mill git previews` with --secrets, or with --volumes empty."
-        )
     env: dict[str, OutputValue] = {
         key: value.format_map(login._asdict()) for key, value in server.env.items()
     }
@@ -276,21 +270,6 @@ def read_login(server: DatabaseServer, service: ServiceSpec) -> DatabaseLogin | 
             database = server.database
             is_known = bool(password or not option) and not service.files
     return DatabaseLogin(service.name, user, password, database) if is_known and database else None
-
-
-def omit_queue_backup(service: ManifestOutputBlock, directory: ProjectDirectory) -> None:
-    """Remove the backups of a service if it is a Redis that may hold an app's jobs."""
-    has_worker = read_procfile(directory).keys() - {"web", "release"}
-    has_queue = has_worker or list_dependencies(directory) & REDIS_QUEUES
-    if service.attributes.get("port") != 6379 or not has_queue:
-        return
-    for volume in service.blocks:
-        if volume.kind == "volume" and volume.blocks:
-            volume.blocks.clear()
-            volume.attributes["backup"] = False
-            volume.add_comment(
-                "A preview would run production's queued jobs from a backup.", "backup"
-            )
 
 
 def create_backup_block() -> ManifestOutputBlock:

@@ -98,7 +98,6 @@ class ImportedApp:
         commands += [f"{task.name} {task.image}" for task in self._manifest.tasks]
         yield from list_unapplied_migrations(self._directory, "\n".join(commands))
         yield from list_seed_todos(self._directory, "\n".join(commands))
-        yield from self._checklist.list_preview_todos()
         has_worker = len(self._services) > 1 or not all(s.port for s in self._manifest.services)
         if not has_worker and (queue := self._checklist.find_queue_without_worker()):
             yield f"no worker was found for {queue}. Unless the web process runs the jobs, add one."

@@ -375,7 +375,6 @@ class _ScaffoldBuilder:
     def _add_workers(self, processes: dict[str, str]) -> None:
         """Add the processes of the job queue, unless the project starts its own."""
         dependencies = self._project.dependencies
-        self._todos += self._checklist.list_preview_todos()
         if self._checklist.starts_worker() or has_own_workers(self._directory):
             return
         workers = self._checklist.workers

@@ -164,7 +164,7 @@ BLOCK_KINDS = {
             "max": Setting("number", 5),
             "lifetime": Setting("duration", "7d"),
             "secrets": _LIST,
-            "volumes": Setting("choice", "backup", choices=("backup", "empty")),
+            "volumes": Setting("choice", "empty", choices=("backup", "empty")),
             "max_capacity": Setting("number", 25),
             "tls_secret": _SECRET,
             "auth": _SECRET,

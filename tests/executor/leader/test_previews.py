@@ -119,6 +119,8 @@ DB = f"""service "db" {{
 
 async def ledger_with_backup(services: tuple[str, ...] = ()) -> Ledger:
     ledger = await ledger_with_two_previews(services)
+    settings = PreviewSettings(host="p.example.com", auth="team", is_seeding_chosen=True)
+    await ledger.propose_command(c.SetPreviews("app", settings))
     await ledger.propose_command(
         c.SetBackupStore(BackupStore(location="/mnt/x", password=EncryptedText(b"", b"")))
     )
@@ -155,11 +157,14 @@ async def test_no_volume_is_restored_for_a_commit_that_is_refused(reader: Parser
         await PreviewOperations(ledger, deploys, reader, new_job_id, dict).start(request)
 
 
-async def test_preview_restores_no_backup_of_a_volume_that_its_source_does_not_own(
-    reader: ParserPool,
+@pytest.mark.parametrize("reason", ["limited source", "settings of an earlier release"])
+async def test_preview_restores_no_backup_that_nobody_gave_it(
+    reader: ParserPool, reason: str
 ) -> None:
-    """The source is limited to a list of services. Its preview is deployed without a restore."""
-    ledger = await ledger_with_backup(services=("db",))
+    ledger = await ledger_with_backup(services=("db",) if reason == "limited source" else ())
+    if reason == "settings of an earlier release":
+        settings = PreviewSettings(host="p.example.com", auth="team", seeds_volumes=True)
+        await ledger.propose_command(c.SetPreviews("app", settings))
     admission = DeployAdmission(
         ledger.read_linearizable, reader, resolve_unexpected, decrypt_secret
     )

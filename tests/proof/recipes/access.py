@@ -200,12 +200,13 @@ async def share_secrets_with_staging(shop: BusyShop) -> None:
 
 async def run_previews(shop: BusyShop) -> None:
     host = "feature-login.preview.example.com"
-    await shop.run("mill volume backup data-shop")
     await shop.follow("docs/guides/previews.md#turn-previews-on", {" prod ": " shop "})
     await shop.follow(
         "docs/guides/previews.md#allow-the-secrets-that-it-needs",
-        {" prod ": " shop ", "db.password,ghcr": "db.password-shop,key-shop,smtp.key-shop"},
+        {" prod ": " shop ", "maps.key,ghcr": "db.password-shop,key-shop,smtp.key-shop"},
     )
+    await shop.run("mill volume backup data-shop")
+    await shop.follow("docs/reference/previews.md#choose-a-previews-database-contents")
     # The preview has production's queue, so the branch leaves the worker out.
     await shop.run("git -C shop worktree add -q ../login -b feature/login")
     shop.write("login/app.mill", re.sub(r'(?s)service "worker".*?\n}\n', "", shop.manifest))

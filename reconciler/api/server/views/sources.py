@@ -45,6 +45,7 @@ from reconciler.fsm.apply_release_gates import (
     find_stage_traffic,
 )
 from reconciler.fsm.apply_sources import git_ref_display_name, workloads_owned_by_source
+from reconciler.fsm.preview_copies import list_previews_with_copies
 from reconciler.fsm.secret_encryption import decrypt_latest_secret_version, deploy_key_secret_name
 from reconciler.fsm.service_handover_between_sources import list_pending_moves
 from reconciler.fsm.source_passwords import find_preview_password
@@ -222,6 +223,12 @@ def build_preview_settings_row(
         return UNSET
     waiting, reason = backend.sources.branches_waiting_for_preview(source.name)
     password = find_preview_password(state, source.name)
+    advice = [advise_on_places_of_bots(state, source.name)] if waiting else []
+    if not password.secret and (locked := list_previews_with_copies(state, source.name)):
+        advice.append(
+            f"the open routes of {', '.join(locked)} refuse everyone, because they serve copied "
+            f"data; set a password with: mill git previews {source.name} --auth SECRET"
+        )
     return PreviewSettingsRow(
         host=f"*.{stored.host}",
         branches=stored.branches,
@@ -229,7 +236,7 @@ def build_preview_settings_row(
         lifetime=format_duration(stored.lifetime_ms),
         secrets=stored.secrets,
         room=stored.room_percent,
-        volumes="backup" if stored.seeds_volumes else "empty",
+        volumes="backup" if stored.copies_data else "empty",
         tls_secret=stored.tls_secret,
         auth=stored.auth or UNSET,
         auth_except=stored.auth_except or UNSET,
@@ -242,7 +249,7 @@ def build_preview_settings_row(
             )
         ),
         waiting=waiting,
-        advice=(advise_on_places_of_bots(state, source.name) if waiting else "") or UNSET,
+        advice="; ".join(filter(None, advice)) or UNSET,
         reason=reason,
     )
 

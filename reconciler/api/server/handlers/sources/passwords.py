@@ -8,9 +8,11 @@ from msgspec.structs import replace
 
 from reconciler.edge.envoy.path_matching import normalize_route_path
 from reconciler.errors import Unprocessable
+from reconciler.fsm.preview_copies import list_previews_with_copies
 from reconciler.fsm.secret_encryption import generated_secret_names
+from reconciler.fsm.source_passwords import find_preview_password
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Source
+from reconciler.fsm.state_records import PreviewSettings, Source
 from reconciler.language.routes import url_path_error
 
 MAX_OPEN_PATHS = 20
@@ -34,6 +36,29 @@ def with_validated_password(state: State, source: Source) -> Source:
         check_password_secret(state, source.auth, subject)
     paths = validate_open_paths(source.auth_except, subject, has_password=bool(source.auth))
     return replace(source, auth_except=paths)
+
+
+def check_copies_have_password(state: State, source: Source, previews: PreviewSettings) -> None:
+    """Raise Unprocessable if the desired settings of a source and its previews copy data without a
+    password, or take the password off an existing copy.
+    """
+    name = source.name
+    if previews.auth or source.auth:
+        return
+    had_password = name in state.previews and find_preview_password(state, name).secret
+    if had_password and (copies := list_previews_with_copies(state, name)):
+        raise Unprocessable(
+            f"cannot remove the password of the previews of {name}: it protects the copied data "
+            f"of {', '.join(copies)}",
+            hint=f"first run mill git previews {name} --volumes empty, and then mill git remove "
+            "for each of these previews",
+        )
+    if previews.copies_data:
+        raise Unprocessable(
+            f"the previews of {name} cannot start from backups without a password: anyone could "
+            "read the copied data",
+            hint=f"pass --auth SECRET or --volumes empty to: mill git previews {name}",
+        )
 
 
 def check_password_secret(state: State, secret: str, subject: str) -> None:

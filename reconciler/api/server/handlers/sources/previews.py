@@ -12,6 +12,7 @@ from reconciler.api.server.bind import bind
 from reconciler.api.server.endpoint_definitions import RequestContext, parse_bounded_duration_ms
 from reconciler.api.server.handlers.sources.environments import SECRET_PATTERN_RE
 from reconciler.api.server.handlers.sources.passwords import (
+    check_copies_have_password,
     check_password_secret,
     validate_open_paths,
 )
@@ -68,6 +69,7 @@ async def set_previews(ctx: RequestContext, call: calls.SetPreviews) -> GitSourc
             hint=f"set a branch with: mill git set {source.name} --branch main",
         )
     previews = _validate_preview_settings(body, _resolve_preview_password(state, source, body))
+    check_copies_have_password(state, source, previews)
     for name, other in sorted(state.previews.items()):
         if other.host == previews.host and name != source.name:
             raise Conflict(
@@ -196,6 +198,7 @@ def _validate_preview_settings(
         secrets=tuple(sorted(set(body.secrets))),
         room_percent=body.room,
         seeds_volumes=body.volumes == "backup",
+        is_seeding_chosen=body.volumes == "backup",
         tls_secret=body.tls_secret,
         auth=password.secret,
         auth_except=password.open_paths,
