@@ -131,6 +131,7 @@ nav:
   - Data:
       - Databases: reference/databases.md
       - Volumes: reference/volumes.md
+      - Refused deploys: reference/refused-deploys.md
       - Backups: reference/backups.md
       - Upgrades of apps and databases: reference/app-upgrades.md
       - Cluster backups: reference/cluster-backups.md

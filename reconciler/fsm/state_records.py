@@ -1299,6 +1299,7 @@ class PendingSync(ImmutableRecord, frozen=True, kw_only=True, since=8):
     discarded_changes: tuple[str, ...] | None = ignorable_by_older_nodes(None)
     """With `--discard-hotfix`, the identities of the manual changes that ran at the request."""
     at_ms: int = ignorable_by_older_nodes(0)
+    allow_unsafe: tuple[str, ...] = ignorable_by_older_nodes(())
 
 
 _DecisionKind = Literal["suspended", "hold", "failed", "cancelled", "repeat"]
@@ -1322,6 +1323,8 @@ class Obstacle(ImmutableRecord, frozen=True):
     is_undecided: bool = False
     is_branch_missing: bool = ignorable_by_older_nodes(False)
     """The branch does not exist, so the source's last commit must not be reported as failed."""
+    is_unsafe: bool = ignorable_by_older_nodes(False)
+    """This `removal` separates `workloads` from their data. Older nodes cannot read a new kind."""
 
 
 class StageTraffic(ImmutableRecord, frozen=True, kw_only=True, since=8):

@@ -26,6 +26,7 @@ sources and their commits, and `cluster_file` compares the cluster's own setting
 | Can a failed watch bring the old version back? | `revert_preparation` |
 | What does a source's rollback deploy? | `rollback` |
 | What else does a rollback change? | `rollback_effects`, `kept_routes`, `port_allow_lists` |
+| Would a service lose its data? | `unsafe_changes` |
 | Does a new image change the data? | `upgrades`, `database_upgrades`, `upgraded_data_advice` |
 | What does a rollback with data restore? | `data_rollback` |
 | Which backups are made, tested and kept? | `backups`, `backup_verification`, `backup_retention` |

@@ -91,7 +91,7 @@ def list_warnings_about_reuse(state: State, specs: Iterable[ServiceSpec | None])
     return [
         f"volume {record.name} may be incomplete: its first start was interrupted, and a database "
         "does not initialize a directory twice. Check its data even if the service is healthy; to "
-        "start empty, give the volume a new name"
+        "start empty, give the volume a new name, and deploy with --allow-unsafe"
         for spec in specs
         for record in list_unproven_volumes(state, spec)
         if may_be_incomplete(state, record)

@@ -40,12 +40,13 @@ class Shop:
                     stop = c.SetAllocStatus(alloc=alloc.id, status="stopped", was="stopping")
                     await self.ledger.propose_command(stop)
 
-    async def deploy(self, source: str, text: str) -> None:
+    async def deploy(self, source: str, text: str, allow_unsafe: tuple[str, ...] = ()) -> None:
         state = self.ledger.state
         request = DeployRequest(
             files={"app.mill": text.encode()},
             owner=source,
             prune=True,
+            allow_unsafe=allow_unsafe,
             preview=preview_namespace(state, source) if source in state.preview_sources else None,
             origin=DeployTrigger(kind="git", source=source, commit=f"{state.index:040}"),
         )

@@ -69,7 +69,7 @@ async def test_production_grant_cannot_mount_the_volume_of_another_stage(
 ) -> None:
     volume = 'volume "NAME" { path = "/d"; size = "1G" }'
     await projects.deploy(source, make_manifest("shop", volume.replace("NAME", "data")))
-    await projects.deploy(source, make_manifest("shop"))
+    await projects.deploy(source, make_manifest("shop"), allow_unsafe=("web",))
     (name,) = projects.ledger.state.volumes
     text = make_manifest("shop", volume.replace("NAME", name), top=f'global_volumes = ["{name}"]')
     refused = await projects.send(await projects.connect(SHOP_PRODUCTION), text)

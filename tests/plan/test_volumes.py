@@ -135,16 +135,6 @@ def test_volume_handover_needs_capacity_for_only_one_service() -> None:
     )  # plus the time to stop the old service
 
 
-def test_renamed_volume_warns_about_abandoned_data(cluster: PlanningCluster) -> None:
-    renamed = Volume(name="rows", path="/data", size_bytes=GIB)
-    for name in ("db", "sql"):
-        (warning,) = cluster.plan(make_service(name, volumes=(renamed,)), prune=True).warnings
-        assert warning == (
-            f"volume rows of {name} starts empty: the data of db at /data stays in "
-            'volume data. To keep using that data, write volume "data"'
-        )
-
-
 @pytest.mark.parametrize(
     ("path", "line"),
     [

@@ -149,7 +149,7 @@ def test_migration_that_needs_the_worker_or_its_volume_forms_no_cycle(
         manifest = FILES["app.mill"].replace('["migrate"]', f'["migrate"]\n{setting}')
         (stack.checkout / "app.mill").write_text(manifest)
         stack.edit("v2", "app")
-        assert not stack.run("mill deploy --yes").code
+        assert not stack.run("mill deploy --yes --allow-unsafe worker").code
         assert measure_worker_delay_s(stack) < 1
 
 

@@ -295,12 +295,13 @@ def test_changed_attribute_has_only_its_documented_effect(world: World, way: str
     rows = [(kind, attribute) for kind in kinds for attribute in ROWS[kind]]
     effects = " ".join(effect for row in rows for effect in list_effects(*row))
     running = world.observe()
+    consent = "--allow-unsafe volume-ephemeral"
     with world.expect(effects, in_history("*-*-all") + "all:sources.* *:secrets.used_by"):
         if way == "commit":
             world.push("Change every attribute")
-            world.run("mill git sync all", "mill git wait all")
+            world.run(f"mill git sync all {consent}", "mill git wait all")
         else:
-            world.run("mill deploy ../catalog")
+            world.run(f"mill deploy ../catalog {consent}")
     scaled = world.observe()
     for name in ("service-replicas-all", "service-per-node-all"):
         assert running[f"{name}:container.alloc"] < scaled[f"{name}:container.alloc"]

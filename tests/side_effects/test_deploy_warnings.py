@@ -95,7 +95,7 @@ def test_hotfix_names_what_it_bypasses_keeps_and_leaves_behind(world: World) -> 
     world.edit("shop/db.mill", "postgres:16", "postgres:17")
     assert "major version" in list_warnings(world)
     world.edit("shop/db.mill", 'volume "data"', 'volume "fresh"')
-    assert "volume data" in list_warnings(world)
+    assert "volume data" in list_warnings(world, "mill deploy --allow-unsafe db")
 
 
 def test_deploy_warns_about_settings_that_may_not_work(

@@ -42,6 +42,12 @@ NoCacheParam = Annotated[bool, Query("Rebuild every image without the build cach
 EnvironmentParam = Annotated[
     str | None, Query("Environment to deploy to, such as staging (default: production)")
 ]
+AllowUnsafeParam = Annotated[
+    tuple[str, ...],
+    Query(
+        "A service that this deploy may separate from its data; may be repeated", is_audited=True
+    ),
+]
 MAX_DEPLOY_LIMIT = 1_000
 _Also = Annotated[
     tuple[str, ...], Query("Another service to include in the same deploy; may be repeated")
@@ -112,6 +118,7 @@ class StartDeploy(DeployCall, frozen=True):
     directory: str = ""
     checkout: str = ""
     hold: Annotated[bool, Query("Keep this hotfix until a commit has its changes")] = False
+    allow_unsafe: AllowUnsafeParam = ()
 
 
 class ListDeploys(Call[DeployList], frozen=True):
@@ -164,6 +171,7 @@ class RestartServices(DeployCall, frozen=True):
     name: str
     also: _Also = ()
     strategy: StrategyParam = ""
+    allow_unsafe: AllowUnsafeParam = ()
 
 
 class RestartServicesAlias(DeployCall, frozen=True):
@@ -173,6 +181,7 @@ class RestartServicesAlias(DeployCall, frozen=True):
     name: str
     also: _Also = ()
     strategy: StrategyParam = ""
+    allow_unsafe: AllowUnsafeParam = ()
 
 
 class RollbackServices(DeployCall, frozen=True):

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Annotated
 
 from reconciler.api.calls import Call, ProjectParam, Query, Route
+from reconciler.api.calls.deploys import AllowUnsafeParam
 from reconciler.api.types.answers import DeletedResourceResponse
 from reconciler.api.types.declared_secrets import SourceAgeKey
 from reconciler.api.types.edit_source_settings import UpdateSourceRequest
@@ -99,6 +100,7 @@ class SyncSource(Call[GitSourceResponse], frozen=True):
         False
     )
     commit: Annotated[str, Query("Refuse unless this is the next commit")] = ""
+    allow_unsafe: AllowUnsafeParam = ()
 
 
 class SuspendSource(Call[GitSourceResponse], frozen=True):

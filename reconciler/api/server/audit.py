@@ -129,7 +129,7 @@ def write_audit_details(
 def _format_audited_params(request: Request, endpoint: Endpoint | None) -> str:
     """Return the query parameters that belong in an audit record, such as `now=true`."""
     return " ".join(
-        f"{param.name}={request.query_params[param.name]}"
+        f"{param.name}={','.join(request.query_params.getlist(param.name))}"
         for param in (endpoint.query if endpoint else ())
         if param.is_audited and param.name in request.query_params
     )[:MAX_FIELD_CHARS]

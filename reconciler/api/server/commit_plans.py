@@ -23,6 +23,7 @@ def build_commit_request(
         owner=source.name,
         retry=options.forced,
         allow_empty=options.allow_empty,
+        allow_unsafe=options.allow_unsafe,
         discard_hotfix=options.discard_hotfix,
         discarded_changes=options.discarded_changes,
         discards=options.discards,

@@ -36,6 +36,7 @@ from reconciler.cli.options import (
     EXIT_INTERRUPTED,
     F,
     MillCommand,
+    allow_unsafe_option,
     pass_settings,
     strategy_option,
     warn_of_unused_options,
@@ -111,6 +112,7 @@ def _manifest_options(command: F) -> F:
 @click.option("--no-wait", is_flag=True, help="Fail instead of waiting for a conflicting deploy")
 @click.option("--no-cache", is_flag=True, help="Rebuild every image without the build cache")
 @click.option("--hold", is_flag=True, help="Keep this hotfix until a commit has its changes")
+@allow_unsafe_option
 @pass_settings
 def deploy_manifests(
     settings: CliSettings,
@@ -127,6 +129,7 @@ def deploy_manifests(
     no_wait: bool,
     no_cache: bool,
     hold: bool,
+    allow_unsafe: tuple[str, ...],
 ) -> int:
     """Deploy manifests to the cluster.
 
@@ -145,6 +148,7 @@ def deploy_manifests(
 
     See also:
       docs/reference/deploys.md#run-several-deploys-at-once
+      docs/reference/refused-deploys.md
       docs/reference/hotfixes.md
       docs/reference/builds.md#see-when-an-image-is-rebuilt
     """
@@ -161,6 +165,7 @@ def deploy_manifests(
         wait=not no_wait,
         no_cache=no_cache,
         hold=hold,
+        allow_unsafe=allow_unsafe,
     )
     with attach_manifest_excerpts_to_errors(texts):
         if can_ask(settings) and not yes:
@@ -449,10 +454,15 @@ def _offer_hold(settings: CliSettings, services: tuple[str, ...]) -> bool:
 @click.argument("service", metavar="SERVICE...", shell_complete=complete_service_names)
 @click.argument("also", nargs=-1, metavar="", shell_complete=complete_service_names)
 @strategy_option
+@allow_unsafe_option
 @pass_settings
 @accept_short_names("workload", "changes", "service", "also")
 def restart_services(
-    settings: CliSettings, service: str, also: tuple[str, ...], strategy: str | None
+    settings: CliSettings,
+    service: str,
+    also: tuple[str, ...],
+    strategy: str | None,
+    allow_unsafe: tuple[str, ...],
 ) -> int:
     """Replace the containers of services.
 
@@ -467,7 +477,9 @@ def restart_services(
       mill restart web
       mill restart web worker
     """
-    call = RestartServices(service, also=also, strategy=strategy or "", wait=True)
+    call = RestartServices(
+        service, also=also, strategy=strategy or "", allow_unsafe=allow_unsafe, wait=True
+    )
     return follow_deploy_stream(settings, lambda client: client.start_deploy(call))
 
 
@@ -525,6 +537,7 @@ def _build_deploy_request(
     wait: bool = False,
     no_cache: bool = False,
     hold: bool = False,
+    allow_unsafe: tuple[str, ...] = (),
 ) -> tuple[dict[str, str | bytes], DeployOptions]:
     variables = manifests.parse_manifest_variables(pairs)
     texts = read_manifest_files(paths)
@@ -546,6 +559,7 @@ def _build_deploy_request(
     return files, DeployOptions(
         listings=listings,
         hold=hold,
+        allow_unsafe=allow_unsafe,
         directory=os.path.basename(directory).encode(errors="replace").decode(),
         checkout=msgspec.json.encode(checkouts).decode() if checkouts else "",
         prune=prune,

@@ -543,6 +543,9 @@ class SourceSync:
         """Poll now, and skip every backoff and the wait for a watch."""
         self._sync_requests += 1
         self.memory = replace(self.memory, retry_at=0.0)
+        source = self._ledger.state.sources.get(self._name)
+        if source and any(item.is_unsafe for item in source.obstacles):
+            self.memory = SyncMemory()  # the user may have removed the danger without a commit
         self._next_repair_at = 0.0
         self._gatekeeper.expire_cached_ci_checks()
         self.timer.wake.set()

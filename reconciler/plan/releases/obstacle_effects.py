@@ -110,7 +110,11 @@ def describe_obstacles(obstacles: Sequence[Obstacle]) -> str:
 def build_obstacle_rows(obstacles: Sequence[Obstacle]) -> tuple[ObstacleRow, ...]:
     return tuple(
         ObstacleRow(
-            o.kind, format_stored_reason_for_display(o.text), o.command, o.workloads, o.deploy
+            "unsafe" if o.is_unsafe else o.kind,
+            format_stored_reason_for_display(o.text),
+            o.command,
+            o.workloads,
+            o.deploy,
         )
         for o in obstacles
     )

@@ -7,7 +7,7 @@ does to the source.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 import msgspec
 from msgspec.structs import replace
@@ -102,15 +102,27 @@ def _add_sync_command(
     source: Source, obstacles: Sequence[Obstacle], options: SyncOptions
 ) -> list[Obstacle]:
     """Advise one sync with all the needed options, because a refused sync loses its options."""
-    kinds = {item.kind for item in obstacles}
+    kinds = {item.kind for item in obstacles if not item.is_unsafe}
+    unsafe = [name for item in obstacles if item.is_unsafe for name in item.workloads]
+    discards = options.discard_hotfix or bool(unsafe and {*options.discards} - {*options.rollbacks})
     flags = {
         "--retry": options.forced or not kinds.isdisjoint(RETRY_KINDS),
         "--allow-empty": options.allow_empty or "empty" in kinds,
-        "--discard-hotfix": options.discard_hotfix or "removal" in kinds,
+        "--discard-hotfix": discards or "removal" in kinds,
+        format_allow_unsafe([*options.allow_unsafe, *unsafe]): bool(options.allow_unsafe or unsafe),
     }
     sync = " ".join(("mill git sync", source.name, *filter(flags.get, flags)))
     freed = (*RETRY_KINDS, "empty", "removal")
     return [replace(o, command=o.command or sync) if o.kind in freed else o for o in obstacles]
+
+
+def format_allow_unsafe(names: Iterable[str]) -> str:
+    return " ".join(f"--allow-unsafe {name}" for name in sorted(set(names)))
+
+
+def make_unsafe_obstacle(text: str, names: Iterable[str]) -> Obstacle:
+    """Return the obstacle of a deploy that separates these workloads from their data."""
+    return Obstacle("removal", text, workloads=tuple(sorted(set(names))), is_unsafe=True)
 
 
 def _iter_holds(state: State, source: Source, candidate: CandidateCommit) -> Iterator[Obstacle]:

@@ -30,7 +30,7 @@ class SyncOptions(msgspec.Struct, frozen=True):
     `forced` retries a commit that was rolled back. `allow_empty` allows removing all services.
     `discard_hotfix` discards all manual changes, and `discards` those of the listed services.
     `no_cache` builds every image again, without cached steps. `rollbacks` are the services whose
-    rollback a resume ends.
+    rollback a resume ends. `allow_unsafe` names the workloads that may lose their data.
     """
 
     forced: bool = False
@@ -41,6 +41,7 @@ class SyncOptions(msgspec.Struct, frozen=True):
     discards: tuple[str, ...] = ()
     no_cache: bool = False
     rollbacks: tuple[str, ...] = ()
+    allow_unsafe: tuple[str, ...] = ()
 
     @property
     def requires_redeploy(self) -> bool:
@@ -78,6 +79,7 @@ def bind_requests(
         commit=commit,
         retry=any(item.retry for item in items),
         allow_empty=any(item.allow_empty for item in items),
+        allow_unsafe=tuple(sorted({name for item in items for name in item.allow_unsafe})),
         no_cache=any(item.no_cache for item in items),
         discarded_changes=tuple(sorted(set().union(*discards))) if discards else None,
     )
@@ -131,6 +133,7 @@ def find_sync_options(source: Source, commit: str) -> SyncOptions:
     return SyncOptions(
         forced=pending.retry or bool(resume and resume.is_retry and resume.commit == commit),
         allow_empty=pending.allow_empty,
+        allow_unsafe=pending.allow_unsafe,
         discard_hotfix=pending.discarded_changes is not None,
         discarded_changes=pending.discarded_changes,
         # A revert ends a hold only if it has the running images.

@@ -26,6 +26,7 @@ Runs on the leader. Start with `DeployAdmission._run_stages` in `deploy_admissio
 | Which manual changes stay? | `kept_changes` |
 | Are its references, ports and certificates usable? | `manifest_checks` |
 | **4. What changes?** | `plan_stage` |
+| Would a service lose its data? | `unsafe_deploys` |
 | May a commit be deployed? | `git_commit_safety_checks`, `cancelled_changes` |
 | Would a commit undo a hotfix? | `hotfix_protection`, `hotfix_comparison`, `hotfix_commits` |
 | What does a hotfix change? | `hotfix_recording`, `hotfix_review`, `hotfix_variables` |

@@ -35,6 +35,7 @@ class RestartRequest(ChangeOptions, frozen=True):
     names: Sequence[str]
     origin: DeployTrigger
     key: str = ""
+    allow_unsafe: tuple[str, ...] = ()
 
 
 class RollbackRequest(ChangeOptions, frozen=True):

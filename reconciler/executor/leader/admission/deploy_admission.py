@@ -40,6 +40,7 @@ from reconciler.executor.leader.admission.resolve_stage import resolve
 from reconciler.executor.leader.admission.source_protection import is_started_by_admin
 from reconciler.executor.leader.admission.stage_types import AdmissionDependencies, PlannedDeploy
 from reconciler.executor.leader.admission.token_scope import TokenScope
+from reconciler.executor.leader.admission.unsafe_deploys import review_unsafe_changes
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm.state import State
 from reconciler.plan.git_commit_annotations import add_git_commits_to_plan
@@ -81,6 +82,7 @@ class DeployAdmission(AdmissionDependencies, frozen=True):
         scope.check_plan(planned.plan)
         planned = authorize_changes(planned, state, is_dry_run=is_dry_run)
         # These come last, so that no repository is read for a request that is refused.
+        planned = await review_unsafe_changes(planned, request, is_dry_run=is_dry_run)
         manifest = (
             request if isinstance(request, DeployRequest) and purpose != "rehearsal" else None
         )

@@ -24,6 +24,7 @@ from reconciler.fsm.state_records import (
     DeployTrigger,
     HotfixRecord,
     MissingHotfix,
+    Obstacle,
     RejectedContainers,
     ReleaseInputs,
     SourceDeployHold,
@@ -155,3 +156,5 @@ class PlannedDeploy(msgspec.Struct, frozen=True):
     hotfixes: tuple[HotfixRecord, ...] = ()
     missing_hotfixes: tuple[MissingHotfix, ...] = ()
     may_build_hotfix: bool = False
+    obstacles: tuple[Obstacle, ...] = ()
+    """The obstacles that admission has found for a commit before its review."""

@@ -352,7 +352,7 @@ async def test_limited_token_evicts_no_preview_that_has_only_data_left(
         extra='volume "data" { path = "/d"; size = "1G" }'
     )
     await harness.deploy(text)
-    await harness.deploy('project = "fix"\n' + service_manifest(), prune=True)
+    await harness.deploy('project = "fix"\n' + service_manifest(), allow_unsafe=("web",))
     for name in ("shop", "shop-fix"):
         SourceUnderTest(harness, name)
     state = harness.cluster.state

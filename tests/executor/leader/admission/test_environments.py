@@ -360,7 +360,7 @@ async def test_only_an_admin_hands_an_unused_volume_of_production_to_an_environm
     harness: AdmissionHarness,
 ) -> None:
     await harness.deploy(with_volume("old", "db-staging"))
-    await harness.deploy(service_manifest("other"), prune=True)
+    await harness.deploy(service_manifest("other"), prune=True, allow_unsafe=("other",))
     harness.cluster.submit(c.PutSource(STAGING))
     with pytest.raises(InvalidManifestError, match="may not take over the existing volume db-sta"):
         await deploy_commit(harness, STAGING.name, with_volume("db", "db"))

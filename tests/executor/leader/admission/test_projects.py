@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from reconciler.errors import Conflict
 from reconciler.executor.leader.admission.change_requests import RemovalRequest
 from reconciler.executor.leader.admission.deploy_commands import AdmittedDeploy
+from reconciler.executor.leader.admission.unsafe_deploys import UnsafeDeployError
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_volumes import VOLUME_ENVIRONMENT_FORMAT
@@ -19,6 +20,7 @@ from reconciler.fsm.state_records import DeployTrigger, Source
 from reconciler.language.preview_rewriting import PreviewNamespace, rewrite_for_preview
 from reconciler.language.project_rewriting import rewrite_for_project
 from reconciler.language.source_text_and_errors import InvalidManifestError
+from reconciler.plan.releases.obstacle_effects import CommitBlockedError
 from tests.edge.dns.lookups import resolve_in_state
 from tests.executor.admission_harness import PINNED, AdmissionHarness, service_manifest
 from tests.executor.leader.built_images import set_format
@@ -206,7 +208,7 @@ async def test_no_combination_of_new_names_loses_data_or_password_unannounced(
             output = str(
                 (await deploy(harness, text, f"{directory}/{file}.mill", source)).start.warnings
             )
-        except (InvalidManifestError, Conflict):
+        except (InvalidManifestError, Conflict, UnsafeDeployError, CommitBlockedError):
             continue
         case = directory, file, service, prefix, keeps_volume, output
         new = harness.cluster.state

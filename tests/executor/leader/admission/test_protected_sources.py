@@ -117,7 +117,7 @@ async def test_catch_all_route_and_volume_of_a_removed_service_are_protected(
     harness: AdmissionHarness,
 ) -> None:
     await commit(harness, "prod", PROD)
-    await commit(harness, "prod", service_manifest(extra='route "*" { }'))
+    await commit(harness, "prod", service_manifest(extra='route "*" { }'), allow_unsafe=("web",))
     protect(harness)
     for line in ('route "a.test" { }', VOLUME):
         with pytest.raises(SourceProtectedError):

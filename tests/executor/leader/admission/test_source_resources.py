@@ -72,7 +72,8 @@ async def deploy_as_admin(harness: AdmissionHarness, text: str) -> AdmittedDeplo
 async def remove_site(source: SourceUnderTest) -> None:
     """Replace the site with a service outside its project, as a commit must keep one service."""
     (pattern,) = source.harness.cluster.state.sources[source.name].services
-    await source.push(service_manifest(pattern.replace("*", "idle")))
+    name = pattern.replace("*", "idle")
+    await source.push(service_manifest(name), allow_unsafe=(name,))
 
 
 async def remove_source(source: SourceUnderTest) -> None:
@@ -216,7 +217,7 @@ async def test_admin_deploy_grants_a_secret_and_volume_even_after_a_commit_stops
     await deploy_as_admin(harness, text)
     await shop.push(text)
     assert harness.cluster.state.services["web-shop"].owner == "shop"
-    await shop.push(make_shop(project))
+    await shop.push(make_shop(project), allow_unsafe=("web-shop",))
     await shop.push(text)
     await remove_site(shop)
     await shop.admit(text)
@@ -508,7 +509,7 @@ async def test_hint_for_an_environment_suggests_mill_deploy_only_if_the_volume_i
     await clinic.push(make_site("clinic", mounts("data")))
     staging = add_source(harness, services=("*-shop-staging",), environment="staging")
     text = make_shop("shop", volume="data-clinic")
-    await clinic.push(service_manifest("idle-clinic"))
+    await clinic.push(service_manifest("idle-clinic"), allow_unsafe=("idle-clinic",))
     assert "`mill deploy --environment shop`" in await refusal(staging, text)
     await deploy_as_admin(harness, service_manifest("other", extra=mounts("data-clinic-staging")))
     with pytest.raises(InvalidManifestError) as caught:

@@ -12,6 +12,7 @@ from reconciler.api.server.endpoint_definitions import (
     InvalidQueryError,
     RequestContext,
     deploy_idempotency_key,
+    parse_allow_unsafe,
     parse_bounded_duration_ms,
 )
 from reconciler.api.server.scope import services_allowed_for_token
@@ -55,6 +56,7 @@ def parse_deploy_request(ctx: RequestContext, call: ManifestCall) -> DeployReque
         checkouts=_parse_checkouts(call.checkout),
         listings=call.body.listings,
         hold=isinstance(call, StartDeploy) and call.hold,
+        allow_unsafe=parse_allow_unsafe(call.allow_unsafe) if isinstance(call, StartDeploy) else (),
     )
 
 

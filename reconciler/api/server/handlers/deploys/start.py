@@ -15,6 +15,7 @@ from reconciler.api.server.endpoint_definitions import (
     RequestContext,
     cancel_on_disconnect,
     deploy_idempotency_key,
+    parse_allow_unsafe,
 )
 from reconciler.api.server.handlers.deploys.manifest_requests import (
     STRATEGIES,
@@ -85,7 +86,11 @@ async def restart_services(
     services = [require_accessible_service(ctx, name) for name in names]
     key = deploy_idempotency_key(ctx)
     request = RestartRequest(
-        services, ctx.build_deploy_trigger("restart"), key, strategy=STRATEGIES.get(call.strategy)
+        services,
+        ctx.build_deploy_trigger("restart"),
+        key,
+        parse_allow_unsafe(call.allow_unsafe),
+        strategy=STRATEGIES.get(call.strategy),
     )
     return await _start_change(ctx, call, request)
 

@@ -1,0 +1,73 @@
+"""Refuse a deploy that separates a service from its data, unless `--allow-unsafe` names it.
+
+Only manifests, commits and restarts are checked. Nobody can edit what a rollback or a restore
+deploys, and a preview's data is disposable.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from msgspec.structs import replace
+
+from reconciler.errors import Unprocessable
+from reconciler.executor.leader.admission.change_requests import AnyDeployRequest, RestartRequest
+from reconciler.executor.leader.admission.stage_types import PlannedDeploy
+from reconciler.executor.requests import DeployRequest
+from reconciler.fsm.state_records import Obstacle
+from reconciler.language.spec import Workload
+from reconciler.plan.releases.obstacle_effects import build_obstacle_rows
+from reconciler.plan.releases.obstacles import format_allow_unsafe, make_unsafe_obstacle
+from reconciler.plan.unsafe_changes import UnsafeChange, find_detached_volumes
+
+
+class UnsafeDeployError(Unprocessable):
+    """The deploy would separate a service from its data (422)."""
+
+    problem_type = "unsafe-deploy"
+
+
+async def review_unsafe_changes(
+    planned: PlannedDeploy, request: AnyDeployRequest, *, is_dry_run: bool
+) -> PlannedDeploy:
+    """Raise UnsafeDeployError for the unsafe changes of a manual deploy, or show them in its plan.
+
+    Those of a commit become its `obstacles`, so that its source holds it.
+    """
+    if not isinstance(request, DeployRequest | RestartRequest):
+        return planned
+    changes = list(find_detached_volumes(planned.plan.diffs, planned.state))
+    changes = [change for change in changes if change.workload.preview_alias is None]
+    refused = [item for item in changes if not _is_allowed(item.workload, request.allow_unsafe)]
+    planned = _add_warnings(planned, [item.danger for item in changes if item not in refused])
+    if not refused:
+        return planned
+    obstacle = _make_obstacle(refused)
+    if request.origin.kind == "git":
+        return replace(planned, obstacles=(obstacle,))
+    options = format_allow_unsafe([*request.allow_unsafe, *obstacle.workloads])
+    if not is_dry_run:
+        raise UnsafeDeployError(
+            f"the deploy is refused: {obstacle.text}",
+            hint=f"deploy that change to the manifest, or else repeat the command with {options}",
+        )
+    planned = _add_warnings(planned, [f"this deploy is refused without {options}: {obstacle.text}"])
+    rows = build_obstacle_rows([obstacle])
+    plan = replace(planned.plan, view=replace(planned.plan.view, obstacles=rows))
+    return replace(planned, plan=plan)
+
+
+def _is_allowed(workload: Workload, allowed: Sequence[str]) -> bool:
+    return workload.name in allowed or workload.name_in_manifest in allowed
+
+
+def _make_obstacle(changes: Sequence[UnsafeChange]) -> Obstacle:
+    """Return one obstacle for all changes, so that no message omits what its command allows."""
+    text = ". ".join(change.describe() for change in changes)
+    return make_unsafe_obstacle(text, [change.workload.name for change in changes])
+
+
+def _add_warnings(planned: PlannedDeploy, texts: Sequence[str]) -> PlannedDeploy:
+    plan = planned.plan
+    view = replace(plan.view, warnings=(*texts, *plan.view.warnings))
+    return replace(planned, plan=replace(plan, warnings=(*texts, *plan.warnings), view=view))

@@ -1,0 +1,111 @@
+"""Admission refuses a deploy that separates a service from its data, and no other."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from reconciler.executor.leader.admission.unsafe_deploys import UnsafeDeployError
+from reconciler.executor.requests import DeployRequest
+from reconciler.fsm.state_records import DeployTrigger
+from tests.executor.admission_harness import PINNED, AdmissionHarness, service_manifest
+
+pytestmark = pytest.mark.asyncio(loop_scope="session")
+
+OTHER_IMAGE = PINNED.replace("/x@", "/other@")
+ROUTE = 'route "shop.example.com" { }\n'
+
+
+def volume(name: str, path: str = "/data", extra: str = "") -> str:
+    return f'volume "{name}" {{ path = "{path}"; size = "1Gi"{extra} }}\n'
+
+
+async def expect_refusal(harness: AdmissionHarness, text: str, **fields: object) -> str:
+    """Return the refusal of a manifest with its hint, which its plan must show too."""
+    with pytest.raises(UnsafeDeployError) as caught:
+        await harness.admit(text, **fields)
+    plan = await harness.admission.plan(DeployRequest(files={"app.mill": text.encode()}, **fields))
+    (obstacle,) = plan.obstacles
+    assert obstacle.kind == "unsafe"
+    assert obstacle.text in caught.value.what
+    assert obstacle.text in plan.warnings[0]
+    return f"{caught.value.what}\n{caught.value.hint}"
+
+
+def find_volume_line(refusal: str) -> str:
+    match = re.search(r'volume "[^"]+" \{[^{}]*\}', refusal)
+    assert match, refusal
+    return match[0]
+
+
+@pytest.mark.parametrize("project", ["", 'project = "shop"\n'])
+@pytest.mark.parametrize(
+    "block", [volume("uploads"), "", 'volume "data" { path = "/data"; ephemeral = true }']
+)
+async def test_service_that_leaves_its_volume_is_refused_with_the_line_that_keeps_it(
+    harness: AdmissionHarness, project: str, block: str
+) -> None:
+    await harness.deploy(project + service_manifest(extra=volume("data")))
+    changed = project + service_manifest(extra=block)
+    refusal = await expect_refusal(harness, changed, allow_unsafe=("db",))
+    assert "--allow-unsafe db --allow-unsafe web" in refusal
+    fixed = await harness.admit(project + service_manifest(extra=find_volume_line(refusal)))
+    assert [service.action for service in fixed.view.services] == ["unchanged"]
+
+    allowed = await harness.deploy(changed, allow_unsafe=("web",))
+    assert "stays in volume data" in allowed.start.warnings[0]
+
+
+@pytest.mark.parametrize(
+    ("route", "renamed"),
+    [
+        (ROUTE, service_manifest("app", extra=volume("fresh"))),
+        (ROUTE, service_manifest("app", OTHER_IMAGE, ROUTE)),
+        ("", service_manifest("app")),
+        ("", service_manifest("app", OTHER_IMAGE, volume("fresh"))),
+    ],
+)
+async def test_renamed_service_that_leaves_its_volume_is_refused(
+    harness: AdmissionHarness, route: str, renamed: str
+) -> None:
+    await harness.deploy(service_manifest(extra=route + volume("data")))
+    assert "--allow-unsafe app" in await expect_refusal(harness, renamed, prune=True)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        service_manifest("app", extra=volume("data")),
+        service_manifest(extra=volume("data", "/elsewhere")),
+        service_manifest() + service_manifest("files", extra=volume("data")),
+        service_manifest("blog", extra='route "blog.example.com" { }'),
+        service_manifest("cache", OTHER_IMAGE, volume("cache")).replace("80", "6379"),
+    ],
+)
+async def test_volume_that_stays_in_use_or_goes_with_its_service_is_not_refused(
+    harness: AdmissionHarness, text: str
+) -> None:
+    await harness.deploy(service_manifest(extra=ROUTE + volume("data")))
+    assert not (await harness.deploy(text, prune=True)).start.warnings
+
+
+@pytest.mark.parametrize("path", ["/data", "/data/18"])
+async def test_return_to_a_volume_with_data_and_a_rollback_need_no_option(
+    harness: AdmissionHarness, path: str
+) -> None:
+    first = service_manifest(extra=volume("data"))
+    await harness.deploy(service_manifest())
+    await harness.deploy(first)
+    await harness.deploy(service_manifest(extra=volume("fresh", path)), allow_unsafe=("web",))
+    await harness.deploy(first)
+    harness.execute(await harness.rollback("web", 1, DeployTrigger(kind="rollback")))
+    assert not harness.cluster.state.live_spec("web").volumes
+
+
+async def test_another_filled_volume_does_not_excuse_leaving_one(harness: AdmissionHarness) -> None:
+    files = volume("files", "/files", "; shared = true")
+    logs = volume("logs", "/logs", "; shared = true")
+    other = service_manifest("thumbs", extra=files + logs)
+    await harness.deploy(other + service_manifest(extra=volume("data") + logs))
+    assert "volume data" in await expect_refusal(harness, service_manifest(extra=files + logs))
