@@ -16,7 +16,7 @@ from pathlib import Path
 from reconciler.api.address import API_PORT, address_to_base_url
 from reconciler.cli.settings import CliSettings
 from reconciler.errors import Malformed, MillError, NotFound, Unavailable
-from reconciler.util import files
+from reconciler.util.text import decode_text
 
 _PEM_PREFIX = "-----BEGIN "
 _ADDRESS_HINT = "use the form 10.0.0.1:4400 or http://127.0.0.1:4400; separate several with commas"
@@ -60,7 +60,7 @@ class ClusterContext:
                 at=self.ca,
                 hint="set MILL_CA to a copy of identity/ca.pem from any node's data directory",
             ) from error
-        return pem
+        return decode_text(pem, self.ca).encode()
 
     def __repr__(self) -> str:
         return f"Cluster(addresses={self.addresses!r}, token=***)"
@@ -135,7 +135,7 @@ def load_contexts() -> SavedContexts:
 
     text = ""
     try:
-        text = files.decode_text(contexts_file_path().read_bytes())
+        text = decode_text(contexts_file_path().read_bytes(), str(contexts_file_path()))
         document = tomllib.loads(text)
     except FileNotFoundError:
         return SavedContexts()
@@ -143,7 +143,7 @@ def load_contexts() -> SavedContexts:
         raise MillError(
             f"cannot read the contexts file: {error}",
             at=str(contexts_file_path()),
-            hint=_parse_error_hint(error, text),
+            hint=_parse_error_hint(text),
         ) from error
     try:
         return SavedContexts(
@@ -181,16 +181,12 @@ def _parse_context_entry(entry: dict[str, object]) -> ClusterContext:
     )
 
 
-def _parse_error_hint(error: Exception, text: str) -> str:
+def _parse_error_hint(text: str) -> str:
     if any(mark in text for mark in "\u201c\u201d\u201e\u2018\u2019"):
         return 'type straight quotes ("), not curly ones'
     if "\xa0" in text:
         return "replace the non-breaking space in the file with a regular space"
-    return (
-        "save it as UTF-8 text"
-        if isinstance(error, UnicodeDecodeError)
-        else "correct the file or remove it"
-    )
+    return "correct the file or remove it"
 
 
 def save_and_select_context(name: str, cluster: ClusterContext) -> None:

@@ -12,6 +12,7 @@ from reconciler.cli.api_requests import run_with_client
 from reconciler.cli.output import print_lines, sanitize_line
 from reconciler.cli.settings import CliSettings
 from reconciler.errors import Unprocessable
+from reconciler.util.text import decode_text, normalize_newlines
 
 if TYPE_CHECKING:
     from reconciler.api.client import Client
@@ -92,10 +93,10 @@ def read_optional_file(path: str) -> str:
     if not path:
         return ""
     try:
-        return Path(path).expanduser().read_text()
-    except (OSError, UnicodeDecodeError) as error:
-        reason = error.strerror if isinstance(error, OSError) else "not a text file"
-        raise Unprocessable(f"cannot read {path}: {reason}") from error
+        data = Path(path).expanduser().read_bytes()
+    except OSError as error:
+        raise Unprocessable(f"cannot read {path}: {error.strerror}") from error
+    return normalize_newlines(decode_text(data, path))
 
 
 def _is_local(url: str) -> bool:

@@ -8,8 +8,9 @@ from pathlib import Path
 from typing import BinaryIO
 
 from reconciler.errors import Malformed
-from reconciler.language.source_text_and_errors import MAX_MANIFEST_BYTES, transcode_to_utf8
+from reconciler.language.source_text_and_errors import MAX_MANIFEST_BYTES
 from reconciler.util.jvm_build_files import has_jvm_build_file_name, is_jvm_build_file
+from reconciler.util.text import transcode_to_utf8
 
 DEFAULT_MANIFEST_FILE = "mill.mill"
 COMPOSE_FILE_NAMES = ("compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml")

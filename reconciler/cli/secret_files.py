@@ -6,6 +6,7 @@ import sys
 from pathlib import Path
 
 from reconciler.errors import Malformed, NotFound
+from reconciler.util.text import decode_text
 
 MAX_KEY_BYTES = 64 * 1024
 
@@ -22,15 +23,9 @@ def read_secret_file(file: Path | None) -> str | None:
             if str(file) == "-"
             else file.read_bytes()[: MAX_KEY_BYTES + 1]
         )
-        text = data.decode("utf-8-sig").replace("\r\n", "\n").strip()
     except OSError as error:
         raise NotFound(f"cannot read {file}: {error.strerror}", hint="check the path") from error
-    except UnicodeDecodeError:
-        raise Malformed(
-            "the file is not valid UTF-8",
-            at=str(file),
-            hint="save the backup store's key or password file as UTF-8 text",
-        ) from None
+    text = decode_text(data[:MAX_KEY_BYTES], str(file)).replace("\r\n", "\n").strip()
     if not text or len(data) > MAX_KEY_BYTES:
         raise Malformed(
             "the file is empty" if not text else "the file exceeds the limit of 64 KiB",

@@ -18,7 +18,6 @@ from dulwich.ignore import IgnoreFilter, IgnoreFilterManager, default_user_ignor
 from dulwich.repo import Repo
 
 from reconciler.errors import Unprocessable
-from reconciler.language.source_text_and_errors import transcode_to_utf8
 from reconciler.oci.build_context import (
     MAX_CONTEXT_BYTES,
     MAX_CONTEXT_FILES,
@@ -36,6 +35,7 @@ from reconciler.oci.build_context import (
 from reconciler.oci.build_context_archive import omit_known_entries, pack_build_context
 from reconciler.oci.dockerignore import DOCKERIGNORE, CombinedDockerignore, dockerfile_ignore_path
 from reconciler.util.sizes import format_approximate_size
+from reconciler.util.text import transcode_to_utf8
 
 MAX_IGNORE_BYTES = 256 << 10
 _MAX_LISTED_ENTRIES = 3

@@ -88,7 +88,7 @@ def _parse_exec_form(text: str) -> tuple[str, ...]:
 def _iter_instructions(dockerfile: str) -> Iterator[tuple[str, str]]:
     """Yield each instruction's keyword in upper case and its arguments, without here-documents."""
     escape = "`" if re.search(r"(?mi)^\W*#\s*escape\s*=\s*`", dockerfile) else "\\"
-    lines = iter(dockerfile.removeprefix("\ufeff").splitlines())
+    lines = iter(dockerfile.splitlines())
     instruction = ""
     for line in lines:
         if line.lstrip()[:1] in ("", "#"):

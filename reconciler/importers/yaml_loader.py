@@ -74,7 +74,6 @@ def load_yaml_documents(text: str, name: str) -> tuple[YamlMapping, ...]:
             f"{name} exceeds the limit of {MAX_YAML_CHARS:,} characters",
             hint="check that this is the right file: Compose and Kamal files are small",
         )
-    text = text.removeprefix("\ufeff")
     if fenced := _CODE_FENCE_RE.search(text):  # pasted from a README
         text = "\n" * text.count("\n", 0, fenced.start(1)) + fenced[1]
     builder = _YamlTreeBuilder(name, iter(_parse_events(text, name)))

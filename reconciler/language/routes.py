@@ -43,6 +43,7 @@ from reconciler.language.value_parsers import (
     read_string_list,
     whitespace_hint,
 )
+from reconciler.util.text import InvalidTextError, decode_text
 
 _HOST_LABEL_RE = re.compile(r"[a-z0-9_](?:[a-z0-9_-]{0,61}[a-z0-9_])?")
 _ROUTE_PATH_RE = re.compile(r"/[A-Za-z0-9._~!$&'()+,;=:@%/-]*")
@@ -463,11 +464,9 @@ def read_maintenance_page_content(cursor: ManifestReadCursor, value: SyntaxValue
     if _PAGE_FILE_RE.fullmatch(content):
         path, data = read_referenced_file(cursor, value)
         try:
-            content = data.decode("utf-8-sig")
-        except UnicodeDecodeError:
-            raise DiagnosticError(
-                value.start, f"{quote_for_message(path)} is not valid UTF-8", "save it as UTF-8"
-            ) from None
+            content = decode_text(data, quote_for_message(path))
+        except InvalidTextError as error:
+            raise DiagnosticError(value.start, str(error), error.hint) from None
     if not content.strip():
         raise InvalidValueError(
             value.start, "must not be empty", 'for example: "We are back at noon"'

@@ -24,7 +24,7 @@ from reconciler.language.sops_formats import (
     SopsScalar,
     load_sops_tree,
 )
-from reconciler.language.source_text_and_errors import transcode_to_utf8
+from reconciler.util.text import InvalidTextError, decode_text
 
 MAX_SOPS_VALUES = 10_000
 """The leader decrypts every value of a file to check its MAC."""
@@ -129,9 +129,9 @@ def parse_sops_file(path: str, data: bytes) -> SopsFile:
 
 def _decode_text(path: str, data: bytes) -> str:
     try:
-        text = transcode_to_utf8(data).decode()
-    except UnicodeDecodeError:
-        raise SopsFileError("it is not UTF-8 text", hint=RESTORE_FILE_HINT) from None
+        text = decode_text(data)
+    except InvalidTextError as error:
+        raise SopsFileError(error.what, hint=RESTORE_FILE_HINT) from None
     if marker := _CONFLICT_MARKER_RE.search(text):
         line = text.count("\n", 0, marker.start()) + 1
         raise SopsFileError(
@@ -139,7 +139,7 @@ def _decode_text(path: str, data: bytes) -> str:
             hint="check out one side of the merge, and repeat the other side's change with: "
             f"sops edit {shlex.quote(path)}",
         )
-    return text.removeprefix("\ufeff")
+    return text
 
 
 def _text_of(node: SopsNode | None) -> str:

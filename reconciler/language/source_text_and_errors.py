@@ -4,29 +4,27 @@
 
 from __future__ import annotations
 
-import codecs
 import json
 import re
 import unicodedata
 from bisect import bisect_right
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 
 import msgspec
 
 from reconciler.errors import Unprocessable, printable
+from reconciler.util.text import (
+    InvalidTextError,
+    decode_text,
+    normalize_newlines,
+    transcode_to_utf8,
+)
 
 MAX_FILES = 1_000
 MAX_FILE_BYTES = 256 * 1024
 MAX_MANIFEST_BYTES = 2 * 1024 * 1024
 
 _FILE_REFERENCE_RE = re.compile(rb"\b(?:(?:from|env_file|maintenance|error_page)\s*=|build\s*\{)")
-_BYTE_ORDER_MARKS = (
-    (codecs.BOM_UTF32_LE, "utf-32"),
-    (codecs.BOM_UTF32_BE, "utf-32"),
-    (codecs.BOM_UTF16_LE, "utf-16"),
-    (codecs.BOM_UTF16_BE, "utf-16"),
-)
 
 
 class SourceText:
@@ -104,34 +102,15 @@ class UnreadableFileError(Exception):
         self.diagnostic = diagnostic
 
 
-def transcode_to_utf8(data: bytes) -> bytes:
-    """Convert UTF-16 or UTF-32 text with a byte-order mark to UTF-8; return other
-    data unchanged.
-    """
-    for bom, encoding in _BYTE_ORDER_MARKS:
-        if data.startswith(bom):
-            with suppress(UnicodeDecodeError):
-                return data.decode(encoding).encode("utf-8", "surrogatepass")
-    return data
-
-
 def decode_source(file: str, data: bytes) -> SourceText:
     """Decode a file and check its characters. Raises UnreadableFileError if either step fails."""
-    data = transcode_to_utf8(data)
-    if data.count(0) > len(data) // 3:
-        raise UnreadableFileError(
-            SourceText(file, ""),
-            DiagnosticError(
-                0, "the file appears to be UTF-16 without a byte-order mark", "save it as UTF-8"
-            ),
-        )
     try:
-        text = data.decode("utf-8")
-    except UnicodeDecodeError as error:
-        valid_prefix = normalize_newlines(data[: error.start].decode("utf-8"))
+        text = decode_text(data)
+    except InvalidTextError as error:
+        valid_prefix = normalize_newlines(error.valid_prefix)
         raise UnreadableFileError(
             SourceText(file, valid_prefix),
-            _diagnose_invalid_utf8(data, error.start, len(valid_prefix)),
+            DiagnosticError(len(valid_prefix), error.what, error.hint),
         ) from None
     source = SourceText(file, normalize_newlines(text))
     match = FORBIDDEN_CHAR_RE.search(source.text)
@@ -142,26 +121,6 @@ def decode_source(file: str, data: bytes) -> SourceText:
             DiagnosticError(match.start(), f"{description} is not allowed in a manifest", hint),
         )
     return source
-
-
-def _diagnose_invalid_utf8(data: bytes, start: int, offset: int) -> DiagnosticError:
-    """Explain why data is not valid UTF-8. The usual cause is an unidentifiable legacy encoding."""
-    if data.startswith(tuple(bom for bom, _ in _BYTE_ORDER_MARKS)):
-        return DiagnosticError(
-            0,
-            "the file starts with a UTF-16 or UTF-32 byte-order mark, but is not valid "
-            "in that encoding",
-            "save it as UTF-8",
-        )
-    if 0 in data:
-        return DiagnosticError(
-            offset, "the file is not a text file", "specify a .mill file that is saved as UTF-8"
-        )
-    return DiagnosticError(
-        offset,
-        f"the file is not valid UTF-8: byte 0x{data[start]:02X} is probably from a legacy encoding",
-        "save it as UTF-8: most editors offer the encoding under `Save as`",
-    )
 
 
 # Manifest problems: the location, the message and a hint for the fix.
@@ -217,11 +176,6 @@ class DiagnosticError(Exception):
         self.hint = hint
 
 
-def normalize_newlines(text: str) -> str:
-    """Strip a leading byte-order mark and convert all line endings to LF."""
-    return text.removeprefix("\ufeff").replace("\r\n", "\n").replace("\r", "\n")
-
-
 def quote_string(value: str) -> str:
     """Quote a value as a manifest string literal, escaping any interpolation."""
     quoted = json.dumps(value, ensure_ascii=False).replace("${", "$${").replace("%{", "%%{")
@@ -256,7 +210,7 @@ def format_problems(problems: Sequence[Problem], omitted: int, texts: dict[str, 
 
 
 def _format_source_excerpt(problem: Problem, text: str) -> list[str]:
-    lines = normalize_newlines(text).split("\n") if text else []
+    lines = normalize_newlines(text.removeprefix("\ufeff")).split("\n") if text else []
     if not 1 <= problem.line <= len(lines):
         return []
     line = lines[problem.line - 1]

@@ -1,9 +1,8 @@
-"""Write private files atomically, and decode text files saved by users' editors."""
+"""Write private files atomically, and read the kernel's files."""
 
 from __future__ import annotations
 
 import os
-import re
 import stat
 from pathlib import Path
 
@@ -42,52 +41,6 @@ def is_same_file(path: str, other: str | Path) -> bool:
 def owner_only_file_opener(path: str, flags: int) -> int:
     """Open a file that is created with mode 0600. For use as the `opener` of `open`."""
     return os.open(path, flags, 0o600)
-
-
-# -- text saved by editors and shells, including on Windows ----------------------------------------
-
-_BYTE_ORDER_MARKS = (
-    (b"\xef\xbb\xbf", "utf-8"),
-    (b"\xff\xfe", "utf-16-le"),
-    (b"\xfe\xff", "utf-16-be"),
-)
-_CONTROL_CHAR_RE = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f]")
-
-
-def decode_text(data: bytes) -> str:
-    """Decode text according to its byte-order mark, or as UTF-8 if it has none. Raises
-    UnicodeDecodeError.
-    """
-    for bom, encoding in _BYTE_ORDER_MARKS:
-        if data.startswith(bom):
-            return data[len(bom) :].decode(encoding)
-    return data.decode()
-
-
-def parse_value_file(data: bytes) -> tuple[str, tuple[str, ...]]:
-    """Decode the bytes of a file that holds one value, such as a secret. Return the value, and a
-    description of each removed part that the user may not expect.
-
-    Removes a byte-order mark and the newline after a single line. Multi-line values keep their
-    final newline, because ssh rejects a key without it. Binary data is left unchanged. Raises
-    UnicodeDecodeError.
-    """
-    text = decode_text(data)
-    if _CONTROL_CHAR_RE.search(text):
-        return data.decode(), ()
-    removed = (
-        ("its byte-order mark",) if data[:2] in (b"\xef\xbb", b"\xff\xfe", b"\xfe\xff") else ()
-    )
-    if is_multiline(text):
-        return text, removed
-    if text.endswith("\r\n"):
-        return text[:-2], (*removed, "its trailing newline (CRLF)")
-    return text.removesuffix("\n"), removed
-
-
-def is_multiline(text: str) -> bool:
-    """Return True if a value has several lines, in which case its final newline is part of it."""
-    return "\n" in text.rstrip("\r\n")
 
 
 def read_kernel_file(path: str) -> str:

@@ -6,7 +6,9 @@ import json
 
 import pytest
 
-from tests.api.cluster import ApiTestCluster, complete_deploy
+from reconciler.api.calls.backups import DownloadClusterBackup
+from reconciler.api.client import Client
+from tests.api.cluster import TOKENS, ApiTestCluster, complete_deploy
 from tests.api.conftest import empty_cluster, fast_key_derivation
 from tests.cli.conftest import CliRunner
 
@@ -140,3 +142,59 @@ async def test_status_at_a_log_index_shows_the_past_state(
     compacted = await mill.run_async("status", "--at", str(index - 1))
     assert compacted.code == 5
     assert "next available index" in compacted.err
+
+
+WINDOWS_FILES = {
+    "CRLF": b"correct horse battery\r\n",
+    "CR": b"correct horse battery\r",
+    "mark": b"\xef\xbb\xbfcorrect horse battery\n",
+    "UTF-16": "correct horse battery\r\n".encode("utf-16"),
+}
+
+
+@pytest.mark.parametrize("saved", WINDOWS_FILES)
+async def test_backup_with_a_windows_passphrase_file_opens_with_the_plain_words(
+    mill: CliRunner, empty_cluster: ApiTestCluster, saved: str
+) -> None:
+    backup = await mill.run_async(
+        "backup", "b", "--passphrase-file", "-", stdin=WINDOWS_FILES[saved]
+    )
+    assert backup.code == 0, backup.err
+    mill.address = empty_cluster.nodes[0].url
+    restored = await mill.run_async("restore", "b", "--passphrase-file", "-", stdin=PASSPHRASE)
+    assert restored.code == 0, restored.err
+
+
+@pytest.mark.parametrize(
+    ("saved", "passphrase", "is_key_file"),
+    [
+        (WINDOWS_FILES["CRLF"], "correct horse battery\r", False),
+        (WINDOWS_FILES["mark"], "\ufeffcorrect horse battery", False),
+        (WINDOWS_FILES["mark"], "\ufeffcorrect horse battery", True),
+        (WINDOWS_FILES["UTF-16"], "correct horse battery", True),
+        (b"eleven word\r\n", "eleven word\r", False),
+        (b"a\0 looks like UTF-16.", "a\0 looks like UTF-16.", False),
+    ],
+)
+async def test_earlier_backup_opens_with_the_file_that_made_it(
+    mill: CliRunner,
+    cluster: ApiTestCluster,
+    empty_cluster: ApiTestCluster,
+    saved: bytes,
+    passphrase: str,
+    is_key_file: bool,
+) -> None:
+    async with Client([cluster.nodes[0].url], TOKENS["admin"]) as client:
+        (mill.work_dir / "b").write_bytes(await client.download(DownloadClusterBackup(passphrase)))
+    key = mill.work_dir.parent / "home" / ".config" / "mill" / "backup.key"
+    key.parent.mkdir(parents=True, exist_ok=True)
+    key.write_bytes(saved)
+    mill.address = empty_cluster.nodes[0].url
+    wrong = await mill.run_async(
+        "restore", "b", "--passphrase-file", "-", stdin=b"some other words\r\n"
+    )
+    assert (wrong.code, wrong.err.count("wrong passphrase")) == (2, 1)
+    options = () if is_key_file else ("--passphrase-file", str(key))
+    restored = await mill.run_async("restore", "b", *options)
+    assert restored.code == 0, restored.err
+    assert "passphrase" not in restored.err

@@ -112,14 +112,15 @@ def test_agent_does_not_both_recover_and_rejoin(offline: CliRunner) -> None:
     ("line", "content", "count", "message"),
     [
         ("secret set key", b"\x80", 1, "not valid UTF-8"),
+        ("secret set key", b"\x00\x9f\x41\x80", 1, "not valid UTF-8"),
         ("secret set key", b"a", (2 << 20) + 1, "exceeds the limit of 2 MiB"),
-        ("backup copy --passphrase-file ../input", b"\x80", 20, "passphrase is not valid UTF-8"),
+        ("backup copy --passphrase-file ../input", b"\x80", 20, "not valid UTF-8"),
         ("backup copy --passphrase-file ../input", b"a", 4097, "exceeds the limit"),
-        ("certificates set https://ADDRESS --ca-file ../input", b"\x80", 1, "not a text file"),
+        ("certificates set https://ADDRESS --ca-file ../input", b"\x80", 1, "not valid UTF-8"),
         ("certificates set https://ADDRESS --ca-file ../input", b"a", 65537, "limit of 64 KiB"),
         ("cluster plan -", b"\x80", 1, "not valid UTF-8"),
         ("cluster plan -", b"a", 1 << 20, "exceeds the limit"),
-        ("import ../input", b"\x80", 1, "not a text file"),
+        ("import ../input", b"\x80", 1, "not valid UTF-8"),
         ("import ../input", b"#", (1 << 20) + 1, "limit of 1,048,576 characters"),
         (
             "import ../input",

@@ -41,6 +41,8 @@ async def test_secret_is_set_from_an_argument_or_stdin_and_is_not_echoed(
         ),
         (b"one\r\ntwo\r\n", "one\r\ntwo\r\n", ""),
         (b"\x00\x01\r\n", "\x00\x01\r\n", ""),
+        (b"a\x00b\x00", "a\x00b\x00", ""),
+        (b"\x00ab", "\x00ab", ""),
     ],
 )
 async def test_secret_from_a_windows_file_loses_its_bom_and_trailing_crlf(

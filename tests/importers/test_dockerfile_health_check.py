@@ -27,7 +27,7 @@ def read_health(manifest: str) -> HealthCheckSpec:
     ("dockerfile", "command"),
     [
         ("FROM a\nHEALTHCHECK CMD a || exit 1", ["/bin/sh", "-c", "a || exit 1"]),
-        ('\ufefffrom a\r\n  healthcheck cmd [ "a", "b c" ]\r\n', ["a", "b c"]),
+        ('from a\r\n  healthcheck cmd [ "a", "b c" ]\r\n', ["a", "b c"]),
         ("FROM a\nHEALTHCHECK CMD [ -f /ready ]", ["/bin/sh", "-c", "[ -f /ready ]"]),
         ("FROM a\nHEALTHCHECK --timeout=1s \\\n# why\n\n CMD a \\ \nb", ["/bin/sh", "-c", "a b"]),
         ("# escape=`\nFROM a\nHEALTHCHECK `\n CMD a\\\n", ["/bin/sh", "-c", "a\\"]),

@@ -29,7 +29,6 @@ def test_scalars_keep_their_original_text() -> None:
     "text",
     [
         "a: [1]\r\nb: 2\r\n",
-        "\ufeffa: [1]\nb: 2\n",
         "---\na: [1]\nb: 2\n...\n",
         "a:\n- 1\nb: 2",
         "```yaml\na: [1]\nb: 2\n```\n",
@@ -37,7 +36,7 @@ def test_scalars_keep_their_original_text() -> None:
         "x: &x {a: [1], b: 3}\n<<: [*x]\nb: 2\n",
     ],
 )
-def test_loader_accepts_crlf_bom_code_fences_anchors_and_merge_keys(text: str) -> None:
+def test_loader_accepts_crlf_code_fences_anchors_and_merge_keys(text: str) -> None:
     (document,) = load_yaml_documents(text, "x")
     a, b = document.entries["a"], document.entries["b"]
     assert isinstance(a, YamlSequence)
@@ -104,7 +103,7 @@ def test_variable_interpolation_matches_compose(text: str, value: str) -> None:
 
 def test_dotenv_parsing_matches_compose() -> None:
     assert parse_dotenv(
-        "\ufeffA=1\r\n# no\n\nexport B = two words  # why\nC='$A # x'\nD=\"a\\nb $A\"\n"
+        "A=1\r\n# no\n\nexport B = two words  # why\nC='$A # x'\nD=\"a\\nb $A\"\n"
         'E=\nF=a#b\nG=${A}-${Z:-z}\nH="two\nlines"\nI: 3\nrubbish\nJ=#x\n'
     ) == {
         "A": "1",

@@ -10,11 +10,8 @@ from hypothesis import strategies as st
 
 from reconciler.language.formatter import format_manifest
 from reconciler.language.read import ManifestReadResult, read_manifest
-from reconciler.language.source_text_and_errors import (
-    InvalidManifestError,
-    normalize_newlines,
-    transcode_to_utf8,
-)
+from reconciler.language.source_text_and_errors import InvalidManifestError
+from reconciler.util.text import decode_text, normalize_newlines, transcode_to_utf8
 from tests.language.generated_manifests import manifest_texts
 from tests.language.manifests import SAMPLE_MANIFEST
 from tests.support.fuzz import fuzz_settings, mutated
@@ -85,7 +82,7 @@ def read_and_check_problems(data: bytes) -> ManifestReadResult:
     hint.
     """
     result = read_manifest({"a.mill": data})
-    lines = normalize_newlines(transcode_to_utf8(data).decode("utf-8", "replace")).split("\n")
+    lines = normalize_newlines(decode_text(data, errors="replace")).split("\n")
     for problem in result.problems:
         assert 1 <= problem.line <= len(lines)
         assert 1 <= problem.column <= len(lines[problem.line - 1]) + 1

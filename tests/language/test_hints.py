@@ -193,6 +193,7 @@ FILE_ENCODERS: dict[str, Callable[[str], bytes]] = {
     "utf-8 mark": lambda text: text.encode("utf-8-sig"),
     "utf-16": lambda text: text.encode("utf-16"),
     "utf-16-be": lambda text: b"\xfe\xff" + text.encode("utf-16-be"),
+    "utf-16 without a mark": lambda text: text.encode("utf-16-le"),
     "utf-32": lambda text: text.encode("utf-32"),
     "crlf": lambda text: text.replace("\n", "\r\n").encode(),
     "cr": lambda text: text.replace("\n", "\r").encode(),
@@ -212,10 +213,9 @@ def test_encoding_and_line_endings_do_not_change_result(encoding: str) -> None:
 @pytest.mark.parametrize(
     ("data", "cause"),
     [
-        (NON_ASCII_MANIFEST.encode("cp1252"), "byte 0xF6 is probably from a legacy encoding"),
-        (NON_ASCII_MANIFEST.encode("utf-16-le"), "appears to be UTF-16"),
-        (b"\xff\xfeservice", "starts with a UTF-16"),
-        (b"\x1f\x8b\x08\x00service", "not a text file"),
+        (NON_ASCII_MANIFEST.encode("cp1252"), "not valid UTF-8"),
+        (b"\xff\xfeservice", "not valid UTF-16"),
+        (b"\x1f\x8b\x08\x00service", "not valid UTF-8"),
     ],
 )
 def test_undecodable_file_is_rejected_with_cause(data: bytes, cause: str) -> None:

@@ -16,6 +16,7 @@ from reconciler.language.spec import (
     spec_hash,
 )
 from reconciler.language.top_level_blocks import find_referenced_files
+from reconciler.util.text import decode_text
 
 
 def read_with_files(body: str, head: str = "", **files: bytes | str) -> ManifestReadResult:
@@ -202,7 +203,7 @@ def read_env_file_values(text: str, body: str = "", **extra_files: str) -> dict[
 def test_env_file_line_is_parsed_like_compose(line: str, value: str) -> None:
     for text in (line, f"# head\n\n{line}\n", "\ufeff" + line.replace("\n", "\r\n") + "\r\n"):
         assert read_env_file_values(text)["A"].replace("\r", "") == value
-        assert parse_dotenv(text)["A"] == value
+        assert parse_dotenv(decode_text(text.encode()))["A"] == value
 
 
 def test_env_block_overrides_env_files_and_later_file_wins() -> None:

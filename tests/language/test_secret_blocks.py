@@ -146,7 +146,7 @@ def test_unusable_entry_is_reported_at_its_block(name: str, message: str) -> Non
         (b"password: hunter2\n", "not encrypted with SOPS"),
         (b"password: *hunter2\n", "alias at line 1"),
         (b'a: b\npassword: "hunter2\\q"\n', "not valid YAML at line 2"),
-        (b"password: \xff\n", "not UTF-8"),
+        (b"password: \xff\n", "not valid UTF-8"),
         (b"a: " + b"[" * 50 + b"]" * 50, "nested more than 40"),
         (b"<<<<<<< HEAD\r\na: b\r\n=======\r\n" + PARTLY_ENCRYPTED, "merge conflict at line 1"),
         (b"password: hunter2\n" + PARTLY_ENCRYPTED, "repeats a key at line 2"),

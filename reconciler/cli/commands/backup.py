@@ -11,6 +11,7 @@ import json
 import os
 import secrets
 import sys
+from collections.abc import Callable
 from pathlib import Path
 
 import click
@@ -23,6 +24,7 @@ from reconciler.cli.output import print_success, sanitize_line, warn
 from reconciler.cli.settings import CliSettings
 from reconciler.errors import Conflict, Malformed, NotFound
 from reconciler.util.sizes import format_approximate_size
+from reconciler.util.text import InvalidTextError, decode_text, normalize_newlines
 
 BACKUP_FILE_MAGIC = b"mill backup 1\n"
 MAX_BACKUP_BYTES = 64 << 20
@@ -63,7 +65,7 @@ def back_up_cluster(
       mill backup cluster.backup --passphrase-file passphrase.txt
     """
     _check_replaceable(file)
-    passphrase = _read_passphrase(passphrase_file, settings, new=True)
+    passphrase = _read_passphrases(passphrase_file, settings, new=True)[0]
     data = run_with_client(
         settings, lambda client: client.download(DownloadClusterBackup(passphrase), stale=stale)
     )
@@ -93,11 +95,11 @@ def back_up_cluster(
 
 def read_backup_file(
     settings: CliSettings, file: Path, passphrase_file: Path | None
-) -> tuple[bytes, str]:
-    """Return the contents of a backup file, and its passphrase."""
+) -> tuple[bytes, list[str]]:
+    """Return the contents of a backup file, and the one or two passphrases that may open it."""
     data = _read_limited_file(file, MAX_BACKUP_BYTES)
     _parse_backup_header(data)
-    return data, _read_passphrase(passphrase_file, settings, new=False)
+    return data, _read_passphrases(passphrase_file, settings, new=False)
 
 
 def _parse_backup_header(data: bytes) -> tuple[str, int, tuple[str, ...], tuple[str, ...]]:
@@ -122,9 +124,9 @@ def _parse_backup_header(data: bytes) -> tuple[str, int, tuple[str, ...], tuple[
         ) from None
 
 
-def _read_passphrase(file: Path | None, settings: CliSettings, *, new: bool) -> str:
+def _read_passphrases(file: Path | None, settings: CliSettings, *, new: bool) -> list[str]:
     """Return the backup passphrase from `file`, from a terminal prompt, or else from the user's
-    backup key file.
+    backup key file. For an existing backup, a second reading of the file may follow.
     """
     if file is None:
         entered = ""
@@ -138,7 +140,10 @@ def _read_passphrase(file: Path | None, settings: CliSettings, *, new: bool) -> 
                 err=True,
             )
             assert isinstance(entered, str)
-        return entered or _load_backup_key(settings, new=new)
+        if entered:
+            return [entered]
+        key = _load_backup_key(settings, new=new)
+        return _decode_passphrases(key, _backup_key_path(), str.strip, new=new)
     data = (
         sys.stdin.buffer.read(MAX_PASSPHRASE_BYTES + 2)
         if str(file) == "-"
@@ -150,14 +155,30 @@ def _read_passphrase(file: Path | None, settings: CliSettings, *, new: bool) -> 
             f"the backup passphrase exceeds the limit of {MAX_PASSPHRASE_BYTES} bytes",
             hint="check that standard input holds only the passphrase",
         )
+    return _decode_passphrases(
+        data[:MAX_PASSPHRASE_BYTES], file, lambda text: text.removesuffix("\n"), new=new
+    )
+
+
+def _decode_passphrases(
+    data: bytes, file: Path, trim: Callable[[str], str], *, new: bool
+) -> list[str]:
+    """Return the passphrase that a file shows, without carriage returns or a byte-order mark.
+
+    Backups from before 0.22.0 are encrypted with the file's exact bytes. Unless the backup is
+    `new`, that reading follows if it differs.
+    """
+    exact = []
+    if not new:
+        with contextlib.suppress(UnicodeDecodeError):
+            exact = [trim(data.decode())]
     try:
-        return data[:MAX_PASSPHRASE_BYTES].decode().removesuffix("\n")
-    except UnicodeDecodeError:
-        raise Malformed(
-            "cannot read the backup passphrase: the passphrase is not valid UTF-8",
-            at=str(file),
-            hint="save the passphrase file as UTF-8",
-        ) from None
+        shown = trim(normalize_newlines(decode_text(data, str(file))))
+    except InvalidTextError:
+        if exact:
+            return exact
+        raise
+    return list(dict.fromkeys([shown, *exact]))
 
 
 def _backup_key_path() -> Path:
@@ -168,7 +189,7 @@ def _backup_key_path() -> Path:
     return contexts.contexts_file_path().with_name("backup.key")
 
 
-def _load_backup_key(settings: CliSettings, *, new: bool) -> str:
+def _load_backup_key(settings: CliSettings, *, new: bool) -> bytes:
     """Return the key that encrypts backups if no passphrase is given.
 
     If the key file is missing and a backup is being written (`new`), create it first.
@@ -193,7 +214,7 @@ def _load_backup_key(settings: CliSettings, *, new: bool) -> str:
             hint="copy the key of the user who created the backup to "
             "that path, or pass --passphrase-file FILE",
         )
-    return _read_limited_file(path, MAX_PASSPHRASE_BYTES).decode().strip()
+    return _read_limited_file(path, MAX_PASSPHRASE_BYTES)
 
 
 def _read_limited_file(file: Path, max_bytes: int) -> bytes:

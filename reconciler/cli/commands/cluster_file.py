@@ -31,8 +31,8 @@ from reconciler.language.source_text_and_errors import (
     UnreadableFileError,
     decode_source,
     find_size_limit_problem,
-    transcode_to_utf8,
 )
+from reconciler.util.text import transcode_to_utf8
 
 if TYPE_CHECKING:
     from reconciler.api.types.cluster_file import ClusterPlanResponse, SettingChangeRow

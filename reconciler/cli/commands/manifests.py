@@ -42,6 +42,7 @@ from reconciler.language.source_text_and_errors import (
     decode_source,
     may_manifest_reference_other_files,
 )
+from reconciler.util.text import decode_text
 
 if TYPE_CHECKING:
     from reconciler.api.client import Client
@@ -364,7 +365,7 @@ def load_files_for_deploy_request(
 
 def _decode_files(files: dict[str, bytes]) -> dict[str, str]:
     """Decode files leniently, for the source excerpts in error messages."""
-    return {name: data.decode(errors="replace") for name, data in files.items()}
+    return {name: decode_text(data, errors="replace") for name, data in files.items()}
 
 
 def parse_manifest_variables(pairs: Sequence[str]) -> dict[str, str]:

@@ -19,7 +19,7 @@ from reconciler.cli.output import format_count, print_json, sanitize_line, warn
 from reconciler.cli.settings import CliSettings
 from reconciler.errors import Conflict, Malformed, NotFound
 from reconciler.language.shared_limits_and_parsers import NAME_RE
-from reconciler.util.files import decode_text
+from reconciler.util.text import InvalidTextError, decode_text
 
 if TYPE_CHECKING:
     from reconciler.importers.manifest_writer import ImportResult
@@ -57,7 +57,7 @@ class LocalProjectDirectory:
             if file is None or not self.has_file(path):
                 return None
             text = decode_text(file.read_bytes())
-        except (OSError, UnicodeDecodeError):
+        except (OSError, InvalidTextError):
             return None
         return None if "\0" in text else text
 
@@ -276,9 +276,7 @@ def _read_input(name: str) -> str:
         else:
             with open(name, "rb") as file:
                 data = file.read(MAX_INPUT_BYTES + 1)
-        return decode_text(data)
-    except UnicodeDecodeError as error:
-        raise Malformed(f"{name} is not a text file", hint="save it as UTF-8") from error
+        return decode_text(data, name)
     except OSError as error:
         raise Malformed(
             f"cannot read {name}: {error.strerror}",

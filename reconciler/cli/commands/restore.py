@@ -30,7 +30,7 @@ from reconciler.cli.output import (
     warn,
 )
 from reconciler.cli.settings import CliSettings
-from reconciler.errors import Malformed
+from reconciler.errors import Malformed, MillError, Unprocessable
 
 if TYPE_CHECKING:
     from reconciler.api.types.volumes import ClusterRestoreResponse
@@ -118,11 +118,31 @@ def restore_cluster(
             hint="rebuild a lost cluster with: mill restore --from LOCATION --password-file FILE",
         )
     else:
-        data, passphrase = read_backup_file(settings, file, passphrase_file)
-        _print_restore_result(
-            settings, send_call(settings, RestoreClusterFromFile(data, passphrase))
-        )
+        data, passphrases = read_backup_file(settings, file, passphrase_file)
+        _print_restore_result(settings, _restore_from_file(settings, data, passphrases))
     return 0
+
+
+def _restore_from_file(
+    settings: CliSettings, data: bytes, passphrases: list[str]
+) -> Reply[ClusterRestoreResponse]:
+    """Restore a backup with the first passphrase that opens it.
+
+    The cluster answers a wrong passphrase and an unreadable backup alike, and changes nothing. So
+    the error gives each different cause.
+    """
+    refusals: dict[str, MillError] = {}
+    for passphrase in passphrases:
+        try:
+            return send_call(settings, RestoreClusterFromFile(data, passphrase))
+        except MillError as error:
+            if error.status != Unprocessable.status:
+                raise
+            refusals.setdefault(error.what, error)
+    first, *others = refusals.values()
+    for other in others:
+        warn(f"with the exact bytes of the passphrase file: {other.what}; {other.hint}", settings)
+    raise first
 
 
 def _finish_restore(settings: CliSettings) -> None:

@@ -21,7 +21,7 @@ from reconciler.cli.options import MillGroup, pass_settings, project_filter_opti
 from reconciler.cli.output import format_age, print_json, print_result, print_table, warn
 from reconciler.cli.settings import CliSettings
 from reconciler.errors import Malformed
-from reconciler.util import files
+from reconciler.util.text import InvalidTextError, is_multiline, parse_value_file
 
 MAX_VALUE_BYTES = 2 * 1024 * 1024
 """The API's size limit for a request body."""
@@ -106,7 +106,7 @@ def print_secret_value(settings: CliSettings, name: str) -> None:
     if settings.json:
         print_json(raw)
     else:
-        ends_with_newline = response.value.endswith("\n") and files.is_multiline(response.value)
+        ends_with_newline = response.value.endswith("\n") and is_multiline(response.value)
         # So that piping it back stores the same value.
         click.echo(response.value, nl=not ends_with_newline)
 
@@ -229,8 +229,8 @@ def _read_secret_value(name: str, settings: CliSettings) -> str:
             hint="store large files in an image or a volume",
         )
     try:
-        value, stripped = files.parse_value_file(data)
-    except UnicodeDecodeError:
+        value, stripped = parse_value_file(data)
+    except (InvalidTextError, UnicodeDecodeError):
         raise Malformed(
             "cannot set the secret: the value is not valid UTF-8",
             hint="encode it first, for example with base64",

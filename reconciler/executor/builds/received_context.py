@@ -14,7 +14,6 @@ from reconciler.errors import MillError
 from reconciler.executor.builds.kept_files import KeptCopy, KeptFile
 from reconciler.fsm.image_build_inputs import hash_build_settings
 from reconciler.fsm.images import BuildReads
-from reconciler.language.source_text_and_errors import transcode_to_utf8
 from reconciler.language.spec import ImageBuildSpec
 from reconciler.oci.build_context import (
     EMPTY_DIRECTORY_MARKER,
@@ -43,6 +42,7 @@ from reconciler.oci.build_reads import (
     list_context_paths,
 )
 from reconciler.oci.dockerignore import DOCKERIGNORE, DockerignoreMatcher, dockerfile_ignore_path
+from reconciler.util.text import transcode_to_utf8
 
 MAX_RECORDED_CHARS = 16_000
 """Limits a build's recorded paths and ignore rules, which are part of every snapshot."""

@@ -38,10 +38,7 @@ from reconciler.git.reader.commit_tree_reader import (
 from reconciler.git.reader.reader_messages import GitReadLimits
 from reconciler.git.reader.repositories import ObjectLookup, expect_file
 from reconciler.language.env_file import describe_missing_file
-from reconciler.language.source_text_and_errors import (
-    may_manifest_reference_other_files,
-    transcode_to_utf8,
-)
+from reconciler.language.source_text_and_errors import may_manifest_reference_other_files
 from reconciler.language.top_level_blocks import ReferencedFile, find_referenced_files
 from reconciler.oci.build_context import (
     MAX_CONTEXT_BYTES,
@@ -55,6 +52,7 @@ from reconciler.oci.build_context import (
 )
 from reconciler.oci.build_context_archive import omit_known_entries, pack_build_context
 from reconciler.oci.dockerignore import DOCKERIGNORE, CombinedDockerignore
+from reconciler.util.text import transcode_to_utf8
 from reconciler.version import VERSION
 
 MAX_SYMLINK_DEPTH = 8

@@ -213,7 +213,7 @@ def _parse_raw_env_file(text: str) -> dict[str, str]:
     """Parse an env file with `format: raw`. Values are literal, as with Docker's `--env-file`."""
     pairs = (
         line.partition("=")
-        for line in text.removeprefix("\ufeff").splitlines()
+        for line in text.splitlines()
         if line.strip() and not line.lstrip().startswith("#")
     )
     return {name.strip(): value for name, equals, value in pairs if equals}
@@ -829,7 +829,7 @@ def parse_dotenv(
         value = external(name)
         return variables.get(name, fallback(name)) if value is None else value
 
-    for line in split_env_lines(text.removeprefix("\ufeff").replace("\r\n", "\n")):
+    for line in split_env_lines(text.replace("\r\n", "\n")):
         if not line.separator:
             if not line.value and (inherited := external(line.name)) is not None:
                 variables[line.name] = inherited

@@ -31,7 +31,7 @@ def apply_template(project: ProjectImportContext) -> dict[str, list[PublicUrl]]:
     if text is None:
         return {}
     try:
-        document = tomllib.loads(text.removeprefix("\ufeff"))
+        document = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
         project.add_todo(
             f"{TEMPLATE_FILE} was not read, so its variables, routes and files are missing: "
