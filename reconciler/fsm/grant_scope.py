@@ -1,6 +1,6 @@
-"""Decide which workloads a grant covers. Pure.
+"""Store and describe grants, and name the stages that they select. Pure.
 
-Grants are never merged. Every function here takes one grant, or selects those that each suffice.
+Grants are never merged. `token_scopes.py` decides which workloads each of them covers.
 """
 
 from __future__ import annotations
@@ -46,16 +46,6 @@ def find_stage(spec: Workload) -> Stage:
     return Stage(spec.project_name, name_environment(environment))
 
 
-def is_stage_covered(grant: Grant, stage: Stage) -> bool:
-    return (not grant.projects or stage.project in grant.projects) and (
-        not grant.environments or stage.environment in grant.environments
-    )
-
-
-def is_workload_covered(grant: Grant, spec: Workload) -> bool:
-    return is_stage_covered(grant, find_stage(spec))
-
-
 def limit_token_to_grants(token: Token, grants: Sequence[Grant]) -> Token:
     """Return the token with exactly these grants. It lacks `exec` if any of them does."""
     assert grants, "a token without grants would not be limited"
@@ -92,8 +82,3 @@ def describe_grants(grants: Iterable[Grant]) -> str:
         " ".join([*([f"{grant.rule}:"] if grant.rule else []), *list_grant_options(grant)])
         for grant in grants
     )
-
-
-def advise_on_grants(grants: Iterable[Grant]) -> str:
-    """Return the hint for a request that no grant covers."""
-    return f"ask an admin for access; this token has only: {describe_grants(grants)}"

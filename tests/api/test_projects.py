@@ -11,8 +11,9 @@ from reconciler.api.server.project_filter import make_leftover_filter
 from reconciler.api.server.remaining_tokens import describe_project_tokens
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
-from reconciler.fsm.project_membership import image_repositories_of_token
+from reconciler.fsm.project_membership import list_image_repositories
 from reconciler.fsm.state_records import DeployTrigger, Source, Token
+from reconciler.fsm.token_scopes import list_scopes
 from tests.api.admission_cluster import (
     MODULE_EVENT_LOOP,
     TEXT_HEADERS,
@@ -97,7 +98,7 @@ async def test_project_token_changes_only_its_project(admission_cluster: Admissi
     assert scaled.status_code == 202
     assert (await api.post(f"/v1/deploys/{scaled.json()['id']}/cancel")).status_code == 202
     (token,) = (token for token in state.tokens.values() if token.project)
-    repositories = image_repositories_of_token(state, token)
+    repositories = list_image_repositories(state, list_scopes(token))
     assert {"photos", "web-photos"} <= {*repositories}
     assert "web-my-photos" not in repositories
 

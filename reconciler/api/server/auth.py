@@ -22,9 +22,9 @@ from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.api.sse import TOKEN_EXPIRED_MESSAGE, TOKEN_REVOKED_MESSAGE
 from reconciler.api.token_formats import derive_root_token
 from reconciler.errors import Unavailable
-from reconciler.fsm.grant_scope import advise_on_grants
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import ROOT_TOKEN_ID, Token, TokenPermission
+from reconciler.fsm.token_scopes import UNLIMITED, advise_on_scopes, has_grants, list_scopes
 
 AccessLevel = Literal["nothing", "read", "bound", "deploy", "admin"]
 """A caller's access level: no token, a token's role, or `bound` for a deploy token limited to some
@@ -88,7 +88,8 @@ def required_permission(endpoint: Route) -> str:
 
 def has_permission(permission: str, token: Token) -> bool:
     """Return True if the token has the named permission."""
-    access_level: AccessLevel | Literal["join"] = "bound" if token.services else token.role
+    is_limited = list_scopes(token) != UNLIMITED
+    access_level: AccessLevel | Literal["join"] = "bound" if is_limited else token.role
     return access_level in PERMISSIONS[permission].granted_to
 
 
@@ -193,8 +194,9 @@ def unknown_token_error(state: State, log_error: str) -> UnauthorizedError | Una
 
 def may_use_route(route: Route, token: Token) -> bool:
     """Return whether the token's role, service limits and excluded rights allow a route."""
-    if token.grants:
-        return any(is_route_open_to_grant(route, grant) for grant in token.grants)
+    scopes = list_scopes(token)
+    if has_grants(scopes):
+        return any(is_route_open_to_grant(route, scope) for scope in scopes)
     if route.admits_secret_setters and token.sets_secrets:
         return True
     return has_permission(required_permission(route), token) and route.right not in token.without
@@ -206,18 +208,19 @@ def check_token_may_call_endpoint(endpoint: Endpoint, token: Token) -> None:
     """
     if may_use_route(endpoint, token):
         return
-    if token.grants:
+    scopes = list_scopes(token)
+    if has_grants(scopes):
         raise ForbiddenError(
             f"no grant of this token may {describe_endpoint_action(endpoint)}",
-            hint=advise_on_grants(token.grants),
+            hint=advise_on_scopes(scopes),
         )
     if endpoint.right is not None and has_permission(required_permission(endpoint), token):
         check_token_has_permission(endpoint.right, token)
-    if token.services:
+    if scopes != UNLIMITED:
         raise ForbiddenError(
             "a token that is limited to specific services may not "
             f"{describe_endpoint_action(endpoint)}",
-            hint=f"use another token; this one is limited to {', '.join(token.services)}",
+            hint=advise_on_scopes(scopes),
         )
     raise ForbiddenError(
         f"a token of role {token.role} may not {describe_endpoint_action(endpoint)}",
@@ -230,10 +233,8 @@ def check_token_has_permission(right: TokenPermission, token: Token) -> None:
     """Raise a 403 error if the token was created without the given right (`exec` or `secrets`)."""
     if right in token.without:
         action = {"exec": "run commands in containers", "secrets": "read secrets"}[right]
-        if token.grants:
-            raise ForbiddenError(
-                f"this token may not {action} here", hint=advise_on_grants(token.grants)
-            )
+        if has_grants(scopes := list_scopes(token)):
+            raise ForbiddenError(f"this token may not {action} here", hint=advise_on_scopes(scopes))
         raise ForbiddenError(
             f"this token may not {action}",
             hint=f"use another token; this one was created with --no-{right}",

@@ -10,6 +10,7 @@ from reconciler.executor.leader.admission.source_protection import (
 from reconciler.fsm.apply_release_gates import is_approver
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import ReleaseGates, Source, Token
+from reconciler.fsm.token_scopes import list_scopes
 
 
 def has_trusted_name(token: Token) -> bool:
@@ -77,8 +78,8 @@ def list_unknown_approver_warnings(state: State, gates: ReleaseGates | None) -> 
     tokens = [
         token
         for token in state.tokens.values()
-        if (token.role in ("deploy", "admin") and not token.services)
-        or any(grant.approves for grant in token.grants)
+        if token.role in ("deploy", "admin")
+        and any(scope.can_approve for scope in list_scopes(token))
     ]
     return tuple(
         f"no token that may approve is named {name}; see: mill token list"

@@ -17,7 +17,7 @@ from reconciler.api.calls import (
     task_runs,
     tasks,
 )
-from reconciler.fsm.state_records import Grant
+from reconciler.fsm.token_scopes import Scope
 
 
 def _index_routes(*calls: type[BaseCall]) -> frozenset[tuple[str, str]]:
@@ -54,14 +54,14 @@ _ROUTES_OF_APPROVERS = _index_routes(
 )
 
 
-def is_route_open_to_grant(route: Route, grant: Grant) -> bool:
+def is_route_open_to_grant(route: Route, grant: Scope) -> bool:
     """Return whether a grant allows a route for at least some arguments."""
-    if route.right == "exec" and grant.no_exec:
+    if route.right == "exec" and not grant.can_exec:
         return False
     key = route.method, route.path
     return (
         route.public
         or route.role == "read"
         or key in _ROUTES_OF_EVERY_GRANT
-        or (key in _ROUTES_OF_APPROVERS and grant.approves)
+        or (key in _ROUTES_OF_APPROVERS and grant.can_approve)
     )

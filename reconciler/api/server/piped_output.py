@@ -31,10 +31,10 @@ def list_runs_with_hidden_output(
 
 def _can_read_output(ctx: RequestContext, state: State, run: TaskRun) -> bool:
     token = ctx.token
-    if token is None or token.id == run.token:
-        return True
-    if token.role == "read":
+    if token is None or token.role == "read":
         return False
+    if token.id == run.token:
+        return True
     task = state.tasks.get(run.name)
     spec = (
         state.task_specs.get(run.spec_hash)

@@ -2,20 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Set
+from collections.abc import Iterable, Sequence, Set
 from typing import Protocol
 
 from reconciler.api.server.error_responses import ForbiddenError
 from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.errors import NotFound
 from reconciler.fsm.apply_sources import workloads_owned_by_source
-from reconciler.fsm.grant_scope import advise_on_grants
-from reconciler.fsm.project_membership import list_grant_workloads, services_of_token
+from reconciler.fsm.project_membership import list_covered_workloads
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Token
+from reconciler.fsm.token_scopes import (
+    UNLIMITED,
+    advise_on_scopes,
+    covers_everything,
+    has_grants,
+    list_scopes,
+)
 from reconciler.language.container_settings import attribute_granting_host_access
 from reconciler.language.spec import Workload
 from reconciler.plan.releases.commit_deploys import list_removed_services
+
+MAX_NAMES_IN_ERROR = 3
 
 
 class Caller(Protocol):
@@ -41,52 +49,46 @@ class OutsideGrantsError(ForbiddenError):
         self.subject = subject
 
 
-def _check_one_grant_covers(state: State, token: Token, names: Set[str], subject: str) -> None:
-    if not any(
-        grant.covers_everything or (names and names <= list_grant_workloads(state, grant))
-        for grant in token.grants
-    ):
-        raise OutsideGrantsError(subject, advise_on_grants(token.grants))
+def is_admin(token: Token | None) -> bool:
+    return token is not None and token.role == "admin"
 
 
-def advise_on_token_limits(token: Token) -> str:
-    """Return the hint for a request that exceeds a token's services, project or grants."""
-    if token.grants:
-        return advise_on_grants(token.grants)
-    return f"use another token; this one is limited to {', '.join(token.services)}"
+def _list_uncovered(ctx: Caller, names: Set[str]) -> list[str]:
+    """Return the names outside the caller's best scope. One scope must cover them all."""
+    scopes = list_scopes(ctx.token)
+    if covers_everything(scopes):
+        return []
+    rests = (names - list_covered_workloads(ctx.local_cluster_state, scope) for scope in scopes)
+    rest: Set[str] = min(rests, key=len, default=names)
+    return sorted(rest)
+
+
+def _shorten(names: Sequence[str]) -> str:
+    omitted = names[MAX_NAMES_IN_ERROR:]
+    more = f" and {len(omitted)} more" if omitted else ""
+    return ", ".join(name[:64] for name in names[:MAX_NAMES_IN_ERROR]) + more
 
 
 def check_services_in_token_scope(ctx: Caller, services: Iterable[str]) -> None:
-    """Raise a 403 error, naming the services, if any of them is outside the token's scope."""
-    if ctx.token and ctx.token.grants:
-        if names := sorted(set(services)):
-            subject = ", ".join(name[:64] for name in names[:3])
-            subject += f" and {len(names) - 3} more" if len(names) > 3 else ""
-            subject += " together" if len(names) > 1 else ""
-            _check_one_grant_covers(ctx.local_cluster_state, ctx.token, set(names), subject)
+    """Raise a 403 error, naming the services, unless one of the token's scopes covers them all."""
+    names = set(services)
+    outside = _list_uncovered(ctx, names)
+    if not outside:
         return
-    allowed = services_allowed_for_token(ctx)
-    outside = sorted(set(services) - set(allowed)) if allowed else []
-    if outside:
-        more = f" and {len(outside) - 3} more" if len(outside) > 3 else ""
-        raise ForbiddenError(
-            f"this token has no access to {', '.join(outside[:3])}{more}",
-            hint=f"use another token; this one is limited to {', '.join(allowed)}",
-        )
+    scopes = list_scopes(ctx.token)
+    hint = advise_on_scopes(scopes)
+    if has_grants(scopes):
+        together = " together" if len(names) > 1 else ""
+        raise OutsideGrantsError(_shorten(sorted(names)) + together, hint)
+    raise ForbiddenError(f"this token has no access to {_shorten(outside)}", hint=hint)
 
 
 def reject_service_scoped_token(ctx: Caller, action: str) -> None:
-    """Raise a 403 error if the token is limited to some services, because `action` affects others
-    too.
-    """
-    if ctx.token and ctx.token.grants:
-        raise ForbiddenError(f"no grant may {action}", hint=advise_on_grants(ctx.token.grants))
-    allowed = services_allowed_for_token(ctx)
-    if allowed:
-        raise ForbiddenError(
-            f"this token may not {action}",
-            hint=f"use another token; this one is limited to {', '.join(allowed)}",
-        )
+    """Raise a 403 error if the token is limited, because `action` affects other services too."""
+    scopes = list_scopes(ctx.token)
+    if scopes != UNLIMITED:
+        subject = "no grant may" if has_grants(scopes) else "this token may not"
+        raise ForbiddenError(f"{subject} {action}", hint=advise_on_scopes(scopes))
 
 
 def check_host_access_allowed(ctx: Caller, spec: Workload | None, name: str) -> None:
@@ -95,17 +97,16 @@ def check_host_access_allowed(ctx: Caller, spec: Workload | None, name: str) -> 
     Running a command in such a container amounts to root access to the machine.
     """
     field = attribute_granting_host_access(spec) if spec is not None else ""
-    if field and ctx.token and ctx.token.role != "admin":
+    if field and not is_admin(ctx.token):
         raise ForbiddenError(
-            f"{name} has `{field}`, which gives it access to the host: a token of role "
-            f"{ctx.token.role} may not run commands in it",
+            f"{name} has `{field}`, which gives it access to the host: {_describe_role(ctx)} "
+            "may not run commands in it",
             hint="use a token of role admin",
         )
 
 
-def services_allowed_for_token(ctx: Caller) -> tuple[str, ...]:
-    """Return the services that the token is limited to, or () if it is not limited."""
-    return services_of_token(ctx.local_cluster_state, ctx.token) if ctx.token else ()
+def _describe_role(ctx: Caller) -> str:
+    return f"a token of role {ctx.token.role}" if ctx.token else "a request without a token"
 
 
 def require_accessible_service(ctx: Caller, name: str) -> str:
@@ -133,9 +134,9 @@ def check_source_in_token_scope(ctx: Caller, name: str) -> None:
     or owns nothing is outside the scope of every token that is limited to services, projects or
     environments.
     """
-    allowed = services_allowed_for_token(ctx)
+    scopes = list_scopes(ctx.token)
     state = ctx.local_cluster_state
-    if not allowed:
+    if covers_everything(scopes):
         return
     names = (
         {record.name for record in workloads_owned_by_source(state, name)}
@@ -144,33 +145,29 @@ def check_source_in_token_scope(ctx: Caller, name: str) -> None:
     )
     if names:
         names |= {service.name for service in list_removed_services(state, name)}
-    if ctx.token and ctx.token.grants:
-        subject = f"source {name[:64]}" + (
-            " with all its services" if names else ", which has no services"
-        )
-        try:
-            _check_one_grant_covers(state, ctx.token, names, subject)
-        except OutsideGrantsError as error:
-            if names or name not in state.sources:
-                raise
-            raise ForbiddenError(
-                error.what,
-                hint="a grant covers a source through its services, so ask an admin to deploy or "
-                "approve its first release",
-            ) from error
+    outside = _list_uncovered(ctx, names)
+    if names and not outside:
         return
-    hint = f"it is limited to: {', '.join(allowed)}"
+    hint = advise_on_scopes(scopes)
+    if has_grants(scopes):
+        detail = " with all its services" if names else ", which has no services"
+        error = OutsideGrantsError(f"source {name[:64]}{detail}", hint)
+        if names or name not in state.sources:
+            raise error
+        raise ForbiddenError(
+            error.what,
+            hint="a grant covers a source through its services, so ask an admin to deploy or "
+            "approve its first release",
+        )
     if not names:
         raise ForbiddenError(
             f"this token is limited to specific services, and has no service in source {name[:64]}",
             hint=hint,
         )
-    if outside := sorted(names - set(allowed)):
-        raise ForbiddenError(
-            f"this token may not change source {name}, because that can affect "
-            f"{', '.join(outside[:3])}",
-            hint=hint,
-        )
+    raise ForbiddenError(
+        f"this token may not change source {name}, because that can affect {_shorten(outside)}",
+        hint=hint,
+    )
 
 
 def check_token_may_resume_source(ctx: Caller, name: str) -> None:
@@ -181,9 +178,8 @@ def check_token_may_resume_source(ctx: Caller, name: str) -> None:
     """
     check_source_in_token_scope(ctx, name)
     source = ctx.local_cluster_state.sources.get(name)
-    if source and source.is_suspended and ctx.token and ctx.token.role != "admin":
+    if source and source.is_suspended and not is_admin(ctx.token):
         raise ForbiddenError(
-            f"a token of role {ctx.token.role} may not resume source {name}, "
-            "because it is suspended",
+            f"{_describe_role(ctx)} may not resume source {name}, because it is suspended",
             hint="use a token of role admin",
         )

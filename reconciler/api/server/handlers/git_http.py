@@ -71,6 +71,7 @@ from reconciler.fsm.state_records import (
     Token,
     sources_tracking_ref,
 )
+from reconciler.fsm.token_scopes import UNLIMITED, list_scopes
 from reconciler.git.reader.reader_messages import (
     BranchOrPathMissing,
     CommitManifests,
@@ -343,7 +344,7 @@ def describe_git_push_for_audit_log(request: Request) -> tuple[str, str] | None:
 def _check_may_push(token: Token) -> None:
     if has_permission("push", token):
         return
-    if token.services:
+    if list_scopes(token) != UNLIMITED:
         raise ForbiddenError(
             "a token that is limited to specific services may not push, because a "
             "commit can change any service",

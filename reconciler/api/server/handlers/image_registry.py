@@ -28,7 +28,6 @@ from reconciler.api.server.push_requests import (
     read_first_chunk_before_responding,
 )
 from reconciler.api.server.responses import ClosingStreamingResponse
-from reconciler.api.server.scope import advise_on_token_limits
 from reconciler.errors import Malformed, MillError, NotFound
 from reconciler.executor.containerd.client import RuntimeNotFoundError
 from reconciler.executor.containerd.content_store import UploadOffsetError
@@ -39,13 +38,13 @@ from reconciler.executor.storage.peer_image_source import NoImageReplicaError
 from reconciler.fsm.images import (
     CLUSTER_REGISTRY_HOST,
     find_image,
-    is_image_repository_named_after_service,
     list_tags,
     oci_referrers_fallback_tag,
 )
-from reconciler.fsm.project_membership import image_repositories_of_token
+from reconciler.fsm.project_membership import make_image_repository_filter
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Token
+from reconciler.fsm.token_scopes import UNLIMITED, advise_on_scopes, list_scopes
 from reconciler.oci.build_context import CONTEXT_REPOSITORY_PREFIX
 from reconciler.oci.image import (
     INDEX_MEDIA_TYPES,
@@ -175,11 +174,11 @@ class RegistryServer:
 
     def _catalog(self, request: Request, token: Token) -> Response:
         state = self._server_context.backend.ledger.state
-        scope = image_repositories_of_token(state, token)
+        is_covered = make_image_repository_filter(state, list_scopes(token))
         repositories = {name.repository for image in state.images.values() for name in image.names}
         return _paginated_response(
             request,
-            sorted(repository for repository in repositories if _is_in_scope(scope, repository)),
+            sorted(filter(is_covered, repositories)),
             lambda page: {"repositories": page},
         )
 
@@ -273,7 +272,8 @@ class _RegistryRequest(msgspec.Struct, frozen=True):
         The blob must belong to the repository if the token is limited to some services, or if the
         digest names an image `in_other_repository`.
         """
-        return not (self.token.services or in_other_repository) or await self.blob_index.has_blob(
+        is_limited = list_scopes(self.token) != UNLIMITED
+        return not (is_limited or in_other_repository) or await self.blob_index.has_blob(
             self.images, self.repository, digest
         )
 
@@ -573,19 +573,14 @@ def _check_repository_access(state: State, token: Token, repository: str) -> Non
             f"invalid repository name {repository[:80]!r}",
             hint="use lowercase letters and digits, separated by . _ - or /",
         )
-    scope = image_repositories_of_token(state, token)
+    scopes = list_scopes(token)
+    is_covered = make_image_repository_filter(state, scopes)
     # Build contexts are exempt: only a client that has the content knows the name.
-    if not _is_in_scope(scope, repository) and not repository.startswith(
-        f"{CONTEXT_REPOSITORY_PREFIX}/"
-    ):
+    if not is_covered(repository) and not repository.startswith(f"{CONTEXT_REPOSITORY_PREFIX}/"):
         raise ForbiddenError(
             f"this token has no access to the images of {repository}",
-            hint=advise_on_token_limits(token),
+            hint=advise_on_scopes(scopes),
         )
-
-
-def _is_in_scope(scope: tuple[str, ...], repository: str) -> bool:
-    return not scope or is_image_repository_named_after_service(repository, scope)
 
 
 def _parse_uploaded_manifest(content_type: str, body: bytes) -> RawManifest:

@@ -7,7 +7,8 @@ from collections.abc import Sequence
 import msgspec
 
 from reconciler.executor.requests import DeployRequest
-from reconciler.fsm.state_records import DeployTrigger, Grant
+from reconciler.fsm.state_records import DeployTrigger
+from reconciler.fsm.token_scopes import UNLIMITED, Scopes
 from reconciler.language.spec import Strategy
 
 
@@ -15,9 +16,7 @@ class ChangeOptions(msgspec.Struct, frozen=True, kw_only=True):
     """The fields that these requests share with `DeployRequest`."""
 
     strategy: Strategy | None = None
-    allowed_services: tuple[str, ...] = ()
-    allowed_project: str = ""
-    grants: tuple[Grant, ...] = ()
+    scopes: Scopes = UNLIMITED
 
 
 class ScaleRequest(ChangeOptions, frozen=True):

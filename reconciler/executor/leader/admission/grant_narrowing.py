@@ -10,19 +10,14 @@ from msgspec.structs import replace
 from reconciler.executor.leader.admission.environments import environment_of_request
 from reconciler.executor.leader.admission.token_scope import OutsideTokenScopeError
 from reconciler.executor.requests import DeployRequest
-from reconciler.fsm.grant_scope import (
-    GRANT_SCOPE_MARKER,
-    Stage,
-    advise_on_grants,
-    is_stage_covered,
-    name_environment,
-)
+from reconciler.fsm.grant_scope import Stage, name_environment
 from reconciler.fsm.project_membership import list_stage_workloads
 from reconciler.fsm.state import State
+from reconciler.fsm.token_scopes import advise_on_scopes, covers_everything
 
 
 def narrow_request_to_stage(request: DeployRequest, project: str, state: State) -> DeployRequest:
-    """Return the request with the limits that its grants have for a manifest of `project`.
+    """Return the request with only those of its grants that cover a manifest of `project`.
 
     Without a project, nothing tells whose a new service or secret is. Only the present services
     then count, unless a grant covers all projects and environments.
@@ -31,19 +26,19 @@ def narrow_request_to_stage(request: DeployRequest, project: str, state: State) 
     """
     environment = environment_of_request(state, request)
     stage = Stage(project, name_environment(environment.name if environment else ""))
-    grants = tuple(grant for grant in request.grants if is_stage_covered(grant, stage))
-    if not grants:
+    scopes = tuple(scope for scope in request.scopes if scope.covers_stage(stage))
+    if not scopes:
         subject = f"project {project}" if project else "a manifest without a project"
         raise OutsideTokenScopeError(
             f"no grant of this token covers {subject} in {stage.environment}",
-            hint=advise_on_grants(request.grants),
+            hint=advise_on_scopes(request.scopes),
         )
-    if not project and any(grant.covers_everything for grant in grants):
-        return replace(request, grants=grants, allowed_services=())
-    if not project and request.prune:
+    if project or covers_everything(scopes):
+        return replace(request, scopes=scopes)
+    if request.prune:
         raise OutsideTokenScopeError(
             "this token may not prune with a manifest that has no project",
             hint="omit --prune, and remove services with: mill delete NAME",
         )
-    services = (GRANT_SCOPE_MARKER, *sorted(list_stage_workloads(state, stage)))
-    return replace(request, grants=grants, allowed_services=services, allowed_project=project)
+    services = frozenset(list_stage_workloads(state, stage))
+    return replace(request, scopes=tuple(replace(scope, services=services) for scope in scopes))

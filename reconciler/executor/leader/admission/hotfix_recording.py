@@ -225,11 +225,7 @@ class _SourceRecorder:
     def _may_deploy(self, spec: Workload) -> bool:
         """Return False if the caller may only plan a workload, and so may not list its files."""
         request = self._request
-        if request.is_untrusted:
-            return False
-        # The scope has already refused the workloads of other projects.
-        is_limited = request.allowed_services and not request.allowed_project
-        return not is_limited or spec.name in request.allowed_services
+        return not request.is_untrusted and any(scope.covers(spec) for scope in request.scopes)
 
     def _find_listing(self, spec: Workload) -> CheckoutListing | None:
         if not self._may_deploy(spec):

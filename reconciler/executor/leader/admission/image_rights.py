@@ -18,16 +18,17 @@ from fnmatch import fnmatchcase
 from typing import NamedTuple
 
 from reconciler.errors import Malformed
-from reconciler.fsm.grant_scope import GRANT_SCOPE_MARKER, find_stage
+from reconciler.fsm.grant_scope import find_stage
 from reconciler.fsm.image_build_inputs import find_original_build, workload_image_and_digest
 from reconciler.fsm.images import is_cluster_image_allowed, strip_cluster_registry_prefix
 from reconciler.fsm.project_membership import (
-    image_repositories_of_token,
     list_free_project_names,
+    list_image_repositories,
     list_stage_workloads,
 )
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import DeployTrigger, Source
+from reconciler.fsm.state_records import ROOT_TOKEN_ID, DeployTrigger, Source
+from reconciler.fsm.token_scopes import covers_everything, has_grants, list_scopes
 from reconciler.language.build_block import BUILT_IMAGE_REPOSITORY
 from reconciler.language.spec import Workload
 from reconciler.oci.image import ImageRef
@@ -158,16 +159,23 @@ def find_rights_of_source(
 
 
 def find_rights_of_build(state: State, origin: DeployTrigger, spec: Workload) -> ImageRights | None:
-    """Return the rights that limit a build's base images, or None if it is not limited."""
-    if token := state.tokens.get(origin.token):
-        names = image_repositories_of_token(state, token)
-        if names and token.grants:  # only the stage that is built, and not the token's others
-            stage = find_stage(spec)
-            project = list_free_project_names(state, {stage.project})
-            names = (GRANT_SCOPE_MARKER, *list_stage_workloads(state, stage), *project)
-        return find_rights_of_workloads(state, names) if names else None
-    source = state.sources.get(origin.source)
-    return find_rights_of_source(state, source, [spec]) if source else None
+    """Return the rights that limit a build's base images, or None if it is not limited.
+
+    If the token has ended since it requested the build, only the workload's own rights remain.
+    """
+    if not origin.token:
+        source = state.sources.get(origin.source)
+        return find_rights_of_source(state, source, [spec]) if source else None
+    scopes = list_scopes(state.tokens.get(origin.token))
+    if origin.token == ROOT_TOKEN_ID or covers_everything(scopes):
+        return None
+    if has_grants(scopes):  # only the stage that is built, and not the token's others
+        stage = find_stage(spec)
+        names = list_stage_workloads(state, stage)
+        names.update(list_free_project_names(state, {stage.project}))
+    else:
+        names = list_image_repositories(state, scopes)
+    return find_rights_of_workloads(state, {spec.name, *names})
 
 
 def list_forbidden_images(

@@ -10,7 +10,7 @@ from reconciler.executor.leader.admission.authorization import ManifestForbidden
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm.secret_encryption import generated_secret_names
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import DeployTrigger
+from reconciler.fsm.token_scopes import UNLIMITED, Scopes
 from reconciler.language.read import ManifestReadResult
 from reconciler.language.source_text_and_errors import Problem
 from reconciler.language.spec import LOG_EXPORT_PREFIX, LogExportSpec, Manifest
@@ -37,9 +37,8 @@ def find_invalid_log_exports(
     missing or internal.
     """
     source = state.sources.get(request.owner)
-    is_token_limited = request.allowed_services or request.allowed_project or request.grants
     for spec in reading.manifest.log_exports:
-        if is_token_limited or (source and source.services):
+        if request.scopes != UNLIMITED or (source and source.services):
             yield reading.field_position(spec.qualified_name).to_problem(
                 f"log export {spec.name} covers services outside the scope of this token or source",
                 "move it to another manifest, and ask an admin to deploy that",
@@ -97,14 +96,13 @@ def qualify_log_export_name(name: str, state: State) -> str:
     return LOG_EXPORT_PREFIX + name if name in state.log_exports and not is_shared else name
 
 
-def check_log_export_removable(qualified_name: str, state: State, origin: DeployTrigger) -> None:
+def check_log_export_removable(qualified_name: str, state: State, scopes: Scopes) -> None:
     """Raise NotFound, LogExportForbiddenError or Conflict unless the caller may delete it."""
     name = qualified_name.removeprefix(LOG_EXPORT_PREFIX)
     export = state.log_exports.get(name)
-    token = state.tokens.get(origin.token)
     if export is None:
         raise NotFound(f"log export {name} not found", hint="list them with: mill status")
-    if token is not None and (token.services or token.project):
+    if scopes != UNLIMITED:
         raise LogExportForbiddenError(name)
     if export.owner != MANUAL_OWNER:
         raise Conflict(

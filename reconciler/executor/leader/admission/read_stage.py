@@ -250,7 +250,7 @@ def _read_removal(request: RemovalRequest, state: State) -> DeployIntent:
     for name in names:
         alarm = state.alarms.get(name)
         if name.startswith(LOG_EXPORT_PREFIX):
-            check_log_export_removable(name, state, request.origin)
+            check_log_export_removable(name, state, request.scopes)
         elif alarm is None:
             _check_removable(state.tasks.get(name) or require_live_service(state, name)[0], state)
         elif alarm.owner != MANUAL_OWNER:

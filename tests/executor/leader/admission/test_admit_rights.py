@@ -7,20 +7,29 @@ import re
 import pytest
 from msgspec.structs import replace
 
-from reconciler.errors import Unprocessable
+from reconciler.errors import MillError, Unprocessable
 from reconciler.executor.leader.admission.authorization import ManifestForbiddenError
 from reconciler.executor.leader.admission.change_requests import (
+    RestartRequest,
     RollbackRequest,
     SourceRollbackRequest,
 )
+from reconciler.executor.leader.admission.image_rights import find_rights_of_build
 from reconciler.executor.leader.admission.token_scope import OutsideTokenScopeError
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
-from reconciler.fsm.state_records import DeployTrigger, Preview, Source, WorkloadMoveBetweenSources
+from reconciler.fsm.node_versions import OLDEST_PEER_FORMAT, OutdatedNodeError
+from reconciler.fsm.state_records import (
+    ROOT_TOKEN_ID,
+    DeployTrigger,
+    Preview,
+    Source,
+    WorkloadMoveBetweenSources,
+)
+from reconciler.fsm.token_scopes import limit_to_project, limit_to_services, list_scopes
 from reconciler.language.preview_rewriting import PreviewNamespace
 from reconciler.language.source_text_and_errors import InvalidManifestError
 from reconciler.plan.capacity import PreviewQuotaExceededError
-from reconciler.versioned_structs import OLDEST_PEER_FORMAT, OutdatedNodeError
 from tests.executor.admission_harness import PINNED, AdmissionHarness, service_manifest
 from tests.executor.leader.helpers import record_push
 from tests.executor.leader.source_with_secrets import (
@@ -139,7 +148,7 @@ async def test_alarm_deploys_by_itself_and_is_denied_to_service_scoped_token(
         ("team", "create")
     ]
     with pytest.raises(InvalidManifestError, match="outside the scope of this token or source"):
-        await harness.admit(text, allowed_services=("web",))
+        await harness.admit(text, scopes=limit_to_services("web"))
     harness.cluster.run_deploy(admitted.start)
     assert not (await harness.admit(text)).start.alarms
     (removed,) = (await harness.admit("", prune=True)).start.alarms
@@ -208,14 +217,16 @@ async def test_limited_token_uses_an_unreadable_secret_only_as_before(
     volume = make_volume('to = "s3:https://s.test/a"; secret = "store"')
     text = service_manifest(extra=f"{LOGIN}\n{volume}")
     await harness.deploy(text, privileged=True)
-    await harness.admit(text.replace(PINNED, OTHER_IMAGE), allowed_services=("web",))
+    await harness.admit(text.replace(PINNED, OTHER_IMAGE), scopes=limit_to_services("web"))
     for old, new, secret in (
         ("/x@", "/y@", "login"),
         ("s.test/a", "s.test/b", "store"),
         (LOGIN, 'env { A = "${secret(login)}" }', "login"),
         (LOGIN, 'env { A = "${secret(data)}" }', "data"),
     ):
-        problems = await read_problems(harness, text.replace(old, new), allowed_services=("web",))
+        problems = await read_problems(
+            harness, text.replace(old, new), scopes=limit_to_services("web")
+        )
         assert f"not allowed to use the secret {secret}" in problems
 
 
@@ -237,7 +248,7 @@ async def test_limited_token_adds_only_routes_that_its_services_serve(
         ("xa.test", False),
     ):
         text = service_manifest(extra=f"{own}\n{routes(address)}")
-        problems = await read_problems(harness, text, allowed_services=("web",))
+        problems = await read_problems(harness, text, scopes=limit_to_services("web"))
         assert (not problems) if is_allowed else (f"the host {address}" in problems), address
 
 
@@ -293,7 +304,7 @@ async def test_limited_token_rolls_back_only_a_secret_without_outside_users(
     await SourceUnderTest(harness, "shop-fix").push(service_manifest("web-fix", extra=USES_KEY))
     previews = {"shop-fix": Preview(parent_source="shop", ref="fix", slug="fix")}
     harness.cluster.state = replace(harness.cluster.state, preview_sources=previews)
-    request = SourceRollbackRequest("shop", "", ROLLBACK, allowed_services=("web",))
+    request = SourceRollbackRequest("shop", "", ROLLBACK, scopes=limit_to_services("web"))
     assert (await harness.admission.admit(harness.cluster.state, request)).start.secrets
     await harness.deploy(text.replace("NAME", "api.key"), privileged=True)
     with pytest.raises(OutsideTokenScopeError, match=f"which {user} uses too"):
@@ -306,13 +317,13 @@ async def test_limited_token_needs_an_admin_only_for_a_private_image_of_others(
     harness.set_secret("login", "user:password")
     scope, renamed = ("web",), PINNED.replace("/x@", "/y@")
     await harness.deploy(service_manifest("bank"))
-    await harness.deploy(service_manifest(), allowed_services=scope)
+    await harness.deploy(service_manifest(), scopes=limit_to_services(*scope))
     await harness.deploy(service_manifest(image=OTHER_IMAGE.replace("/x@", "/web@")))
     await harness.deploy(service_manifest("bank", extra=LOGIN), privileged=True)
     for image in (OTHER_IMAGE, renamed):
         with pytest.raises(ManifestForbiddenError, match="not allowed to use the image"):
-            await harness.admit(service_manifest(image=image), allowed_services=scope)
-    rollback = RollbackRequest("web", None, ROLLBACK, allowed_services=scope)
+            await harness.admit(service_manifest(image=image), scopes=limit_to_services(*scope))
+    rollback = RollbackRequest("web", None, ROLLBACK, scopes=limit_to_services(*scope))
     assert (await harness.admission.admit(harness.cluster.state, rollback)).start.changes
 
 
@@ -320,7 +331,7 @@ async def test_refusal_names_its_object_and_the_fix(harness: AdmissionHarness) -
     SourceUnderTest(harness, services=("web",), hosts=("a.test",))
     for name in ("git.shop.webhook", "api.key", "other"):
         harness.set_secret(name, "value")
-    shop, project = {"owner": "shop"}, {"allowed_project": "a"}
+    shop, project = {"owner": "shop"}, {"scopes": limit_to_project("a")}
     for text, fields, pattern in (
         (service_manifest("api"), shop, "deploy service api"),
         (f'task "job" {{ image = "{PINNED}" }}', shop, "deploy task job"),
@@ -334,14 +345,16 @@ async def test_refusal_names_its_object_and_the_fix(harness: AdmissionHarness) -
         assert re.search(pattern, await read_problems(harness, text, **fields)), pattern
     text = service_manifest(extra=f'{USES_KEY}\nfile "/a" {{ content = "${{secret(other)}}" }}')
     with pytest.raises(ManifestForbiddenError) as caught:
-        await harness.admit(text, allowed_services=("web",))
+        await harness.admit(text, scopes=limit_to_services("web"))
     lines = {
         re.search(r"secret (\S+):", item.message)[1]: item.line for item in caught.value.problems
     }
     assert lines == {"api.key": 5, "other": 6}
     for names, ending in (("abc", "a, b, c"), ("abcd", "a, b, c and 1 more")):
         with pytest.raises(OutsideTokenScopeError) as refused:
-            await harness.admit("".join(map(service_manifest, names)), allowed_services=("web",))
+            await harness.admit(
+                "".join(map(service_manifest, names)), scopes=limit_to_services("web")
+            )
         assert refused.value.what.endswith(ending)
 
 
@@ -362,7 +375,7 @@ async def test_limited_token_evicts_no_preview_that_has_only_data_left(
         preview_sources={"shop-fix": Preview(parent_source="shop", ref="fix", slug="fix")},
     )
     with pytest.raises(OutsideTokenScopeError, match="may not remove preview shop-fix"):
-        await harness.admit(text, allowed_project="fix")
+        await harness.admit(text, scopes=limit_to_project("fix"))
 
 
 async def test_limited_caller_may_build_a_new_image(
@@ -373,8 +386,8 @@ async def test_limited_caller_may_build_a_new_image(
     SourceUnderTest(harness, "staging", environment="staging", services=("*-staging",))
     text = 'service "web" { build { } }'
     assert not await read_problems(harness, text, owner="staging")
-    assert not await read_problems(harness, text, allowed_services=("web",))
-    assert not await read_problems(harness, f'project = "a"\n{text}', allowed_project="a")
+    assert not await read_problems(harness, text, scopes=limit_to_services("web"))
+    assert not await read_problems(harness, f'project = "a"\n{text}', scopes=limit_to_project("a"))
 
 
 async def test_preview_beyond_its_share_of_the_cluster_is_refused(
@@ -388,3 +401,30 @@ async def test_preview_beyond_its_share_of_the_cluster_is_refused(
     await branch.admit(text, preview=preview)
     with pytest.raises(PreviewQuotaExceededError, match="previews are limited to 1 %"):
         await branch.admit(text, preview=replace(preview, capacity_percent=1))
+
+
+async def test_request_without_a_token_has_no_rights(harness: AdmissionHarness) -> None:
+    await harness.deploy(service_manifest())
+    scopes = list_scopes(None)
+    requests = (
+        DeployRequest(files={"app.mill": service_manifest("new").encode()}, scopes=scopes),
+        DeployRequest(files={"app.mill": b""}, prune=True, scopes=scopes),
+        RestartRequest(["web"], DeployTrigger(kind="restart"), scopes=scopes),
+    )
+    for request in requests:
+        with pytest.raises(MillError) as caught:
+            await harness.admission.admit(harness.cluster.state, request)
+        assert caught.value.status == 403
+
+
+async def test_build_whose_token_has_ended_keeps_only_the_rights_of_its_workload(
+    harness: AdmissionHarness,
+) -> None:
+    await harness.deploy(service_manifest() + service_manifest("other", OTHER_IMAGE))
+    state = harness.cluster.state
+    spec = state.live_spec("web")
+    rights = find_rights_of_build(state, DeployTrigger(token="t-revoked"), spec)
+    assert rights.names == {"web"}
+    assert PINNED in rights.references
+    assert OTHER_IMAGE not in rights.references
+    assert find_rights_of_build(state, DeployTrigger(token=ROOT_TOKEN_ID), spec) is None

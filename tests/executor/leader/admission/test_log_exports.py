@@ -15,7 +15,8 @@ from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply_secrets import map_non_container_secret_users
 from reconciler.fsm.project_membership import ProjectSecretOwnership
-from reconciler.fsm.state_records import DeployTrigger, FieldChange, ReleaseGates, Source, Token
+from reconciler.fsm.state_records import DeployTrigger, FieldChange, ReleaseGates, Source
+from reconciler.fsm.token_scopes import limit_to_project, limit_to_services
 from reconciler.language.preview_rewriting import PreviewNamespace
 from reconciler.language.source_text_and_errors import InvalidManifestError
 from reconciler.log_export.selection import LogSelector, describe_log
@@ -36,8 +37,8 @@ async def deploy_commit(harness: AdmissionHarness, source: Source, text: str) ->
     return await harness.deploy(text, owner=source.name, origin=origin, prune=True)
 
 
-async def delete(harness: AdmissionHarness, name: str, token: str = "") -> None:
-    origin = DeployTrigger(token=token)
+async def delete(harness: AdmissionHarness, name: str) -> None:
+    origin = DeployTrigger()
     harness.execute(
         await harness.admission.admit(harness.cluster.state, RemovalRequest([name], origin))
     )
@@ -77,8 +78,8 @@ async def test_limited_tokens_and_sources_cannot_define_or_remove_an_export(
 ) -> None:
     project = 'project = "shop"\n'
     for text, limits in (
-        (EXPORT, {"allowed_services": ("loki",)}),
-        (project + EXPORT, {"allowed_project": "shop"}),
+        (EXPORT, {"scopes": limit_to_services("loki")}),
+        (project + EXPORT, {"scopes": limit_to_project("shop")}),
     ):
         with pytest.raises(InvalidManifestError, match="outside the scope"):
             await harness.admit(text, **limits)
@@ -86,12 +87,10 @@ async def test_limited_tokens_and_sources_cannot_define_or_remove_an_export(
         await deploy_commit(harness, Source(name="s", url="/s", services=("*",)), EXPORT)
     await harness.deploy(project + EXPORT)
     with pytest.raises(LogExportForbiddenError):
-        await harness.admit(project, allowed_project="shop", prune=True)
-    harness.cluster.submit(
-        c.CreateToken(Token(id="ci", sha256="0" * 64, role="deploy", services=("loki-shop",)))
-    )
+        await harness.admit(project, scopes=limit_to_project("shop"), prune=True)
+    removal = RemovalRequest(["loki-shop"], DeployTrigger(), scopes=limit_to_services("loki-shop"))
     with pytest.raises(LogExportForbiddenError):
-        await delete(harness, "loki-shop", token="ci")
+        await harness.admission.admit(harness.cluster.state, removal)
     assert not (await harness.admit("", prune=True)).start.log_exports
     await harness.deploy(project, prune=True)
     assert not harness.cluster.state.log_exports

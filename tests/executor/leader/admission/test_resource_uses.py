@@ -16,6 +16,7 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.apply_secrets import map_non_container_secret_users
 from reconciler.fsm.resource_uses import UserKind, iter_resource_uses
 from reconciler.fsm.state_records import PreviewSettings, SignInProvider, Token, UiSettings
+from reconciler.fsm.token_scopes import limit_to_project, limit_to_services
 from tests.executor.admission_harness import AdmissionHarness, service_manifest
 from tests.executor.leader.source_with_secrets import (
     FILES,
@@ -83,7 +84,7 @@ async def read_as_limited_source(harness: AdmissionHarness, setting: str) -> Non
 async def read_as_project_token(harness: AdmissionHarness, setting: str) -> None:
     await apply_setting(harness, setting, "key-shop")
     text = read("key-shop", 'project = "shop"\nglobal_secrets = ["key-shop"]\n')
-    await harness.admit(text, allowed_project="shop")
+    await harness.admit(text, scopes=limit_to_project("shop"))
 
 
 async def read_by_project_suffix(harness: AdmissionHarness, setting: str) -> None:
@@ -102,7 +103,7 @@ async def restore_in_rollback(harness: AdmissionHarness, setting: str) -> None:
     for value in (FIRST, SECOND):
         await shop.push(FROM_FILE + WEB, FILES[value])
     await apply_setting(harness, setting, "api.key")
-    request = SourceRollbackRequest("shop", "", ROLLBACK, allowed_services=("web",))
+    request = SourceRollbackRequest("shop", "", ROLLBACK, scopes=limit_to_services("web"))
     await harness.admission.admit(harness.cluster.state, request)
 
 
@@ -178,5 +179,5 @@ async def test_source_and_project_token_use_the_secrets_of_their_own_previews(
 ) -> None:
     await apply_setting(harness, setting, "key-shop", "shop", services=("*-shop",))
     text = read("key", 'project = "shop"\n')
-    await harness.admit(text, allowed_project="shop")
+    await harness.admit(text, scopes=limit_to_project("shop"))
     await harness.admit(text, owner="blog")

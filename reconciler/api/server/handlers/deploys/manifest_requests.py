@@ -15,11 +15,11 @@ from reconciler.api.server.endpoint_definitions import (
     parse_allow_unsafe,
     parse_bounded_duration_ms,
 )
-from reconciler.api.server.scope import services_allowed_for_token
 from reconciler.errors import Malformed, Unprocessable
 from reconciler.executor.leader.admission.environments import find_environment_source
 from reconciler.executor.requests import DEFAULT_PULL_BUDGET_MS, CheckoutComparison, DeployRequest
 from reconciler.fsm.state_records import Source
+from reconciler.fsm.token_scopes import list_scopes
 from reconciler.language.spec import Strategy
 
 ManifestCall = StartDeploy | PlanDeploy | RehearseDeploy
@@ -49,9 +49,7 @@ def parse_deploy_request(ctx: RequestContext, call: ManifestCall) -> DeployReque
         origin=replace(ctx.build_deploy_trigger("manual"), no_cache=call.no_cache),
         key=deploy_idempotency_key(ctx, files),
         privileged=ctx.token is not None and ctx.token.role == "admin",
-        allowed_services=services_allowed_for_token(ctx),
-        allowed_project=ctx.token.project if ctx.token else "",
-        grants=ctx.token.grants if ctx.token else (),
+        scopes=list_scopes(ctx.token),
         directory=call.directory[:MAX_DIRECTORY_CHARS],
         checkouts=_parse_checkouts(call.checkout),
         listings=call.body.listings,

@@ -24,11 +24,7 @@ from reconciler.api.server.handlers.deploys.manifest_requests import (
 from reconciler.api.server.handlers.deploys.stream import start_and_respond
 from reconciler.api.server.lookups import require_source
 from reconciler.api.server.request_bodies import validate_pause_reason
-from reconciler.api.server.scope import (
-    reject_service_scoped_token,
-    require_accessible_service,
-    services_allowed_for_token,
-)
+from reconciler.api.server.scope import reject_service_scoped_token, require_accessible_service
 from reconciler.errors import Unprocessable
 from reconciler.executor.leader.admission.change_requests import (
     ChangeRequest,
@@ -38,6 +34,7 @@ from reconciler.executor.leader.admission.change_requests import (
     ScaleRequest,
     SourceRollbackRequest,
 )
+from reconciler.fsm.token_scopes import list_scopes
 from reconciler.language.shared_limits_and_parsers import MAX_REPLICAS
 
 
@@ -50,7 +47,7 @@ async def start_deploy(ctx: RequestContext, call: calls.StartDeploy) -> Response
     await cancel_on_disconnect(
         ctx.request, ctx.server_dependencies.deploys.warm_manifest_parse_cache(request)
     )
-    if request.prune and not (request.allowed_project or request.grants):
+    if request.prune and any(scope.kind == "services" for scope in request.scopes):
         reject_service_scoped_token(ctx, "prune")
     wait = call.wait
     return await start_and_respond(
@@ -67,12 +64,7 @@ async def start_deploy(ctx: RequestContext, call: calls.StartDeploy) -> Response
 async def _start_change(
     ctx: RequestContext, call: calls.DeployCall, request: ChangeRequest
 ) -> Response:
-    request = replace(
-        request,
-        allowed_services=services_allowed_for_token(ctx),
-        allowed_project=ctx.token.project if ctx.token else "",
-        grants=ctx.token.grants if ctx.token else (),
-    )
+    request = replace(request, scopes=list_scopes(ctx.token))
     return await start_and_respond(
         ctx, call, partial(ctx.server_dependencies.deploys.start, request)
     )
