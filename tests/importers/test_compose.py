@@ -264,7 +264,7 @@ def test_named_volume_is_persistent_and_prefixed_with_service_name() -> None:
     )
     assert [(volume.name, volume.path, volume.ephemeral) for volume in db.volumes] == [
         ("db-data", "/var/lib/postgresql/data", False),
-        ("db-scratch", "/scratch", True),
+        ("db-scratch", "/scratch", False),
     ]
 
 

@@ -54,11 +54,13 @@ def test_host_name_that_docker_derives_is_rewritten(host: str) -> None:
     assert env_as_text(web) == {"DB_HOST": "db", "URL": "pg://db/a"}
 
 
-def test_anonymous_volume_is_persistent_or_has_todo_unless_it_is_scratch_space() -> None:
+def test_anonymous_volume_is_persistent_unless_it_is_scratch_space() -> None:
     text = stack("web: {image: shop, volumes: [/srv/Data, /srv/files, /app/node_modules]}")
     volumes = import_service(text).volumes
-    assert [volume.path for volume in volumes if not volume.ephemeral] == ["/srv/Data"]
-    assert "Compose kept /srv/files" in import_todos(text)
+    assert [volume.path for volume in volumes if not volume.ephemeral] == [
+        "/srv/Data",
+        "/srv/files",
+    ]
     assert "node_modules" not in import_todos(text)
 
 

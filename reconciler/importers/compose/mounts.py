@@ -376,10 +376,7 @@ def _convert_volume_mount(service: ImportedService, mount: ComposeMount, target:
     if not mount.source and target == _find_data_dir(service):
         _add_implicit_data_volume(service, target, set())
         return
-    known = service.third_party_image
-    holds_data = _is_data_directory(service, target) or (
-        known is not None and known.is_app and not _SCRATCH_DIR_RE.search(target)
-    )
+    holds_data = _is_data_directory(service, target) or not _SCRATCH_DIR_RE.search(target)
     if not mount.source and holds_data and not service.is_task:
         # Compose passes an anonymous volume on to the container that replaces its owner.
         name = project.volumes[f"{service.name}:{target}"] = to_valid_mill_name(
@@ -393,11 +390,6 @@ def _convert_volume_mount(service: ImportedService, mount: ComposeMount, target:
             (block.label for block in service.block.blocks if block.kind == "volume"),
         )
         block = ManifestOutputBlock("volume", name, {"path": target, "ephemeral": True})
-        if not service.is_task and not _SCRATCH_DIR_RE.search(target):
-            block.add_todo(
-                f"Compose kept {target} across updates, but here each deploy empties it. If it "
-                f'holds data, replace `ephemeral` with size = "{DEFAULT_VOLUME_SIZE}".'
-            )
         service.block.blocks.append(block)
         return
     name = project.volumes[_volume_key(mount)]
