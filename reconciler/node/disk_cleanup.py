@@ -99,7 +99,7 @@ class DiskCleanup:
                         if state is not cleaned and self._disk_usage_matches(is_low_on_space):
                             await self._remove_unpacked_images(only_replaced=True)
                         await self._remove_expired_images()
-                        await self._relieve_full_disk()
+                        await self.relieve_full_disk()
                     cleaned = state
                 except (MillError, OSError) as error:
                     log.warning("tidy_failed", reason=str(error))
@@ -124,7 +124,8 @@ class DiskCleanup:
         )
 
     async def make_room(self, missing_bytes: int, *, is_reserve_used: bool) -> None:
-        """Remove rescues, the oldest logs and an idle build cache, before a write is refused.
+        """Remove rescues, the oldest logs, an idle build cache and finally rescued databases,
+        before a write is refused.
 
         They stay if the disk's reserve is intact and the write would not fit even without them.
         """
@@ -135,13 +136,16 @@ class DiskCleanup:
         cache_bytes = self._builder.sandbox.disk.used_bytes
         spare_bytes = self._rescues.used_bytes + sum(sizes.values()) + cache_bytes
         if is_reserve_used or missing_bytes <= spare_bytes:
-            missing_bytes -= await self._rescues.prune(missing_bytes)
+            missing_bytes -= await self._rescues.prune(missing_bytes, spares_databases=True)
             for alloc, size in sizes.items():
                 if missing_bytes > 0:
                     await self._remove_old_log(alloc)
                     missing_bytes -= size
             if missing_bytes > 0:
                 await self._drop_build_cache()
+                missing_bytes -= cache_bytes - self._builder.sandbox.disk.used_bytes
+            if missing_bytes > 0:
+                await self._rescues.prune(missing_bytes)
 
     async def _remove_old_log(self, alloc: str) -> None:
         await self.replaced_logs.remove(alloc)
@@ -199,12 +203,13 @@ class DiskCleanup:
                 removed += 1
         return removed
 
-    async def _relieve_full_disk(self) -> None:
-        """While the disk is nearly full, delete rescues, then the logs that the state no longer
-        lists, then the build cache, and then the other logs of ended containers.
+    async def relieve_full_disk(self) -> None:
+        """While the disk is nearly full, delete rescues without a database, then the logs that the
+        state no longer lists, then the build cache, and then the other logs of ended
+        containers.
         """
         if self._disk_usage_matches(is_nearly_full):
-            await self._rescues.prune()
+            await self._rescues.prune(spares_databases=True)
         if not self._disk_usage_matches(is_nearly_full):
             return
         for old_log in self.replaced_logs.list_oldest_first():

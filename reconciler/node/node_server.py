@@ -100,7 +100,7 @@ from reconciler.executor.leader.nodes.ca import NodeCertificateIssuer
 from reconciler.executor.leader.nodes.join import NodeJoinOperations
 from reconciler.executor.leader.nodes.sole_copies import list_sole_copies
 from reconciler.executor.leader.volumes.move_and_delete import VolumeOperations
-from reconciler.executor.leader.volumes.rescue_advice import is_disposable
+from reconciler.executor.leader.volumes.rescue_advice import is_disposable, is_orphan_disposable
 from reconciler.executor.rpc.grpc_channels import PeerCredentials
 from reconciler.executor.rpc.messages import INGRESS_LOG, AgentReport
 from reconciler.executor.rpc.peer_client import (
@@ -427,6 +427,7 @@ class NodeServer:
         )
         client.on_files_rescued = self.volumes.rescues.add
         self.volumes.rescues.is_disposable = self._is_rescue_disposable
+        self.volumes.orphans.is_disposable = self._is_orphan_disposable
         client.on_volumes_orphaned = self.volumes.orphans.rescan
         async with client, self.poller:
             await client.ensure_namespace()
@@ -1032,7 +1033,12 @@ class NodeServer:
             lambda: bool(self.ledger.leader),
             self.volumes.rescues,
         )
+        self.volumes.free_replaceable_space = self.cleanup.relieve_full_disk
         return self.cleanup
+
+    def _is_orphan_disposable(self, service: str, path: str) -> bool:
+        spec = self.ledger.state.live_spec(service)
+        return self.applied_position.is_reached and is_orphan_disposable(path, spec)
 
     def _is_rescue_disposable(self, rescue: Rescue) -> bool:
         # After a start, the state may be a snapshot with a manifest that is weeks old.

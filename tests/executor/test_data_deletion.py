@@ -26,7 +26,8 @@ import pytest
 from msgspec.structs import replace
 
 from reconciler.executor.containerd.rescue_record import Rescue
-from reconciler.executor.leader.volumes.rescue_advice import is_disposable
+from reconciler.executor.leader.volumes.rescue_advice import find_expiry_ms, is_disposable
+from reconciler.executor.rpc.messages import OrphanedVolumeReport
 from reconciler.fsm.state_records import InactiveVolumeCopy, VolumeCopyReason
 from reconciler.language.spec import Volume
 from reconciler.plan.volumes import can_remove_volume_copy
@@ -85,3 +86,21 @@ def test_rescue_is_disposable_only_if_the_manifest_covers_all_its_files(
         id="web.1", service="web", alloc="web-1", path="/app/files", since_ms=0, names=tuple(names)
     )
     assert is_disposable(rescue, None if fields is None else make_service(**fields)) == expected
+
+
+@pytest.mark.parametrize(
+    ("path", "fields", "expires"),
+    [
+        ("/data", None, False),
+        ("/data", {}, False),
+        ("/data", {"disposable_paths": ("/data/cache",)}, False),
+        ("/data", {"disposable_paths": ("/data",)}, True),
+        ("/tmp", None, True),
+    ],
+)
+def test_orphaned_data_expires_only_at_a_disposable_path(
+    path: str, fields: dict | None, expires: bool
+) -> None:
+    orphan = OrphanedVolumeReport(id="db.1", service="db", path=path, bytes=1, until_ms=5)
+    spec = None if fields is None else make_service(**fields)
+    assert find_expiry_ms(orphan, spec) == (5 if expires else None)

@@ -126,6 +126,17 @@ async def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     await server.stop(None)
 
 
+async def test_rescued_database_gives_way_to_a_push_after_the_build_cache(
+    node: DiskCleanupHarness, tmp_path: Path
+) -> None:
+    node.rescues.add(rescue_files(tmp_path, node.rescues.directory, {"db/a.sqlite3": "rows"}))
+    await node.cleanup.make_room(1, is_reserve_used=False)
+    assert not node.cache.exists()
+    assert not node.rescues.reports[0].failure
+    await node.cleanup.make_room(1, is_reserve_used=False)
+    assert node.rescues.reports[0].failure
+
+
 async def test_rescues_give_way_to_a_push_before_the_build_cache(
     node: DiskCleanupHarness, tmp_path: Path
 ) -> None:

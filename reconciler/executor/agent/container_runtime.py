@@ -277,9 +277,9 @@ class NodeContainerRuntime:
                     scratch=ephemeral_volume_mount_paths(request.mounts),
                     netns=self._layout.container_netns_path(request.alloc),
                     labels={"mill.service": request.service, VOLUMES_LABEL: volume_label},
-                    # Not for task runs, which are meant to exit, or backup checks, which have no
-                    # address.
-                    leaves=bool(request.address) and not request.once,
+                    # Not for task runs, which are meant to exit, backup checks, which have no
+                    # address, or previews, whose data must not outlast them.
+                    leaves=bool(request.address) and not (request.once or request.is_preview),
                     is_disposable=not request.address,
                     files=resolve_container_files(
                         request.files,

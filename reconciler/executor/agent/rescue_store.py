@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from reconciler.errors import NotFound
 from reconciler.executor.containerd.anonymous_volumes import DATA_DIR, METADATA_FILE
 from reconciler.executor.containerd.file_rescue import (
+    RESCUE_DISK_DIVISOR,
     describe_excess,
     get_rescue_limit_bytes,
     record_failure,
@@ -70,10 +71,13 @@ class RescueStore:
     def used_bytes(self) -> int:
         return sum(rescue.bytes for rescue in self._rescues.values())
 
-    async def prune(self, missing_bytes: int = 0) -> int:
+    def _is_irreplaceable(self, rescue: Rescue) -> bool:
+        return rescue.is_irreplaceable(is_disposable=self.is_disposable(rescue))
+
+    async def prune(self, missing_bytes: int = 0, *, spares_databases: bool = False) -> int:
         """Delete expired rescues, and then others while they exceed a limit, or until
-        `missing_bytes` are freed: the disposable ones, and then the oldest. Return the bytes that
-        were freed for lack of space.
+        `missing_bytes` are freed: the disposable ones, then the oldest, and databases last. Return
+        the bytes that were freed for lack of space.
         """
         async with self._lock:
             if not self._is_loaded:
@@ -82,32 +86,46 @@ class RescueStore:
             if not self._rescues:
                 return 0
             for rescue in list(self._rescues.values()):
-                if rescue.until_ms <= settled_time_ms() and rescue.id not in self._readers:
+                if self._has_expired(rescue) and rescue.id not in self._readers:
                     await self._remove(rescue.id)
                 elif rescue.id in self._unmeasured:
                     self._unmeasured.discard(rescue.id)
                     size = await self._measure(self.directory / rescue.id / DATA_DIR)
                     self._rescues[rescue.id] = replace(rescue, bytes=max(size, 0))
-            freed_bytes = await self._free_space(missing_bytes)
+            freed_bytes = await self._free_space(missing_bytes, spares_databases)
             freed_bytes += await self._free_inodes()
             self._publish()
             return freed_bytes
 
-    async def _free_space(self, missing_bytes: int) -> int:
+    def _has_expired(self, rescue: Rescue) -> bool:
+        return rescue.until_ms <= settled_time_ms() and not self._is_irreplaceable(rescue)
+
+    async def _free_space(self, missing_bytes: int, spares_databases: bool) -> int:
         disk = await asyncio.to_thread(shutil.disk_usage, self.directory.parent)
-        max_bytes = get_rescue_limit_bytes(disk.total, disk.free + self.used_bytes)
+        databases = set(filter(self._is_irreplaceable, self._rescues.values()))
+        database_bytes = sum(rescue.bytes for rescue in databases)
+        max_bytes = get_rescue_limit_bytes(disk.total, disk.free + self.used_bytes - database_bytes)
+        quota_bytes = disk.total // RESCUE_DISK_DIVISOR
+
+        def rank(rescue: Rescue) -> tuple[bool, bool, bool, int]:
+            # A rescue that can never fit must not push out the others of its kind first.
+            can_fit = rescue.bytes <= (quota_bytes if rescue in databases else max_bytes)
+            return rescue in databases, not self.is_disposable(rescue), can_fit, rescue.since_ms
+
         freed_bytes = 0
         deferred_bytes = 0
-        # A rescue that can never fit must not push out the others first.
-        for rescue in sorted(
-            self._rescues.values(),
-            key=lambda item: (not self.is_disposable(item), item.bytes <= max_bytes, item.since_ms),
-        ):
+        for rescue in sorted(self._rescues.values(), key=rank):
+            is_database = rescue in databases
+            if is_database and spares_databases:
+                break
+            used_bytes = self.used_bytes - deferred_bytes
+            if not is_database and used_bytes <= quota_bytes:
+                used_bytes -= database_bytes  # only the quota covers both kinds
             excess = describe_excess(
-                self.used_bytes - deferred_bytes, disk.total, disk.free + freed_bytes
+                used_bytes, disk.total, disk.free + freed_bytes, is_database=is_database
             )
             if freed_bytes + deferred_bytes >= missing_bytes and not excess:
-                break
+                continue
             if rescue.id in self._readers:
                 deferred_bytes += rescue.bytes  # being read: delete it later, not another rescue
             elif rescue.bytes:
@@ -122,6 +140,7 @@ class RescueStore:
 
         Small files in a quarter of a default ext4 disk use all of its inodes. After the disposable
         rescues, those with the most files are deleted, because the others would free few inodes.
+        Databases go last.
         """
         disk = await asyncio.to_thread(os.statvfs, self.directory.parent)
         free_inodes = disk.f_favail
@@ -136,7 +155,13 @@ class RescueStore:
         self._inodes = counts
         freed_bytes = 0
         for rescue in sorted(
-            counts, key=lambda item: (not self.is_disposable(item), -counts[item], item.since_ms)
+            counts,
+            key=lambda item: (
+                self._is_irreplaceable(item),
+                not self.is_disposable(item),
+                -counts[item],
+                item.since_ms,
+            ),
         ):
             if sum(counts.values()) <= get_rescue_limit_bytes(disk.f_files, free_inodes):
                 break
@@ -148,6 +173,8 @@ class RescueStore:
 
     async def _evict(self, rescue: Rescue, reason: str) -> None:
         await self._remove(rescue.id)
+        if self._is_irreplaceable(rescue):  # the notice of its loss must not expire at once
+            rescue = replace(rescue, since_ms=max(rescue.since_ms, settled_time_ms()))
         self._rescues[rescue.id] = record_failure(self.directory, rescue, reason)
 
     def _load(self) -> list[Rescue]:

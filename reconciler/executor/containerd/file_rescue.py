@@ -52,25 +52,25 @@ def rescues_dir(data_dir: str | Path) -> Path:
     return Path(data_dir) / "rescues"
 
 
-def get_rescue_limit_bytes(total_bytes: int, free_bytes: int) -> int:
+def get_rescue_limit_bytes(total_bytes: int, free_bytes: int, *, is_database: bool = False) -> int:
     """Return the space that all rescues may use on a disk.
 
-    The limit drops to 0 before the disk is so full that anonymous volumes are deleted. Until then,
-    small rescues are kept, because deleting them would lose data and free little space.
+    On a nearly full disk, small rescues are kept, because deleting them would lose data and free
+    little space. A database of any size is kept until the disk's reserve is in use.
     """
     reserve_bytes = compute_disk_reserve_bytes(total_bytes)
     if free_bytes < reserve_bytes:
         return 0
-    return (
-        reserve_bytes // 10
-        if free_bytes < 2 * reserve_bytes
-        else total_bytes // RESCUE_DISK_DIVISOR
-    )
+    if free_bytes < 2 * reserve_bytes and not is_database:
+        return reserve_bytes // 10
+    return total_bytes // RESCUE_DISK_DIVISOR
 
 
-def describe_excess(used_bytes: int, total_bytes: int, free_bytes: int) -> str:
+def describe_excess(
+    used_bytes: int, total_bytes: int, free_bytes: int, *, is_database: bool = False
+) -> str:
     """Return why rescues of `used_bytes` cannot stay on a disk, or "" if they can."""
-    if used_bytes <= get_rescue_limit_bytes(total_bytes, free_bytes):
+    if used_bytes <= get_rescue_limit_bytes(total_bytes, free_bytes, is_database=is_database):
         return ""
     return QUOTA_FAILURE if used_bytes > total_bytes // RESCUE_DISK_DIVISOR else SHORT_DISK_FAILURE
 
@@ -192,7 +192,10 @@ def keep_found_data(
             disk = shutil.disk_usage(layer)
             # The container's other files may be disposable, and then make room for these.
             free_bytes = disk.free + sum(other.bytes for other in parts if other is not data)
-            if is_limited and (reason := describe_excess(data.bytes, disk.total, free_bytes)):
+            reason = describe_excess(
+                data.bytes, disk.total, free_bytes, is_database=data.has_database
+            )
+            if is_limited and reason:
                 rescue = record_failure(directory, rescue, reason)
             else:
                 _move_data(data, layer, directory, rescue)

@@ -30,4 +30,9 @@ class Rescue(VersionedStruct, frozen=True, kw_only=True):
 
     @property
     def until_ms(self) -> int:
+        """The time at which the rescue expires, unless it is irreplaceable."""
         return self.since_ms + RESCUE_RETENTION_MS
+
+    def is_irreplaceable(self, *, is_disposable: bool) -> bool:
+        """Return True if the rescue never expires, and is the last to make room on its disk."""
+        return self.has_database and not self.failure and not is_disposable

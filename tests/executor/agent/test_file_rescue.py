@@ -265,6 +265,57 @@ async def test_rescue_survives_a_restart_and_expires_after_a_week(tmp_path: Path
     assert not read_files(store.directory)
 
 
+@pytest.mark.parametrize(
+    ("is_disposable", "free", "kept"),
+    [
+        (False, 700, ["/db", "/up"]),
+        (True, 700, ["/up"]),
+        (False, 150, ["/db", "/up"]),
+        (False, 98, ["/db"]),
+        (False, 50, []),
+    ],
+)
+async def test_rescued_database_does_not_expire_and_goes_last(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_disposable: bool, free: int, kept: list[str]
+) -> None:
+    async def measure(directory: Path) -> int:
+        return sum(map(len, read_files(directory).values()))
+
+    store = RescueStore(tmp_path / "rescues", measure, lambda: None)
+    store.is_disposable = lambda rescue: is_disposable and rescue.path == "/db"
+    (database,) = rescue_files(tmp_path, store.directory, {"db/a.sqlite3": "x" * 100})
+    rescue_files(tmp_path, store.directory, {"up/a": "1234"})
+    await store.prune()
+    store.add([replace(database, since_ms=database.since_ms - 9 * RESCUE_RETENTION_MS)])
+    disk = SimpleNamespace(total=1000, free=free)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
+    disk.free += await store.prune()
+    await store.prune()
+    assert sorted(rescue.path for rescue in store.reports if not rescue.failure) == kept
+    assert any(rescue.path == "/db" for rescue in store.reports) != is_disposable
+
+
+async def test_short_disk_frees_replaceable_space_before_a_database(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = NodeVolumeManager(VolumeMounts(tmp_path / "volumes"), None, lambda: None)
+    rescue_files(tmp_path, node.rescues.directory, make_files("db/a.sqlite3"))
+    about = '{"service": "db", "path": "/data", "since_ms": 1}'
+    write_files(node.orphans.directory, {"db.1/data/rows": "1", "db.1/about.json": about})
+    disk = SimpleNamespace(total=10**10, free=1)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
+
+    async def free_space() -> None:
+        disk.free = 10**9
+
+    node.free_replaceable_space = free_space
+    async with asyncio.TaskGroup() as group:
+        loop = group.create_task(node.measure_and_clean_up_periodically())
+        await wait_until(lambda: node.orphans.reports and node.rescues.reports)
+        loop.cancel()
+    assert not node.rescues.reports[0].failure
+
+
 async def test_short_disk_deletes_a_rescue_instead_of_older_volume_data(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -10,6 +10,7 @@ import pytest
 
 from reconciler.errors import NotFound, Unprocessable
 from reconciler.executor.agent.volumes import (
+    MAX_REPORTED_ORPHANS,
     ORPHAN_RETENTION_MS,
     AdoptOrphanedVolumeRequest,
     OrphanedVolumes,
@@ -36,15 +37,17 @@ NOW = 10 * ORPHAN_RETENTION_MS
 
 
 @pytest.mark.parametrize(
-    ("disk", "free", "deleted"),
+    ("disk", "free", "disposable", "deleted"),
     [
-        (400, 200, ["old"]),
-        (200, 100, ["old", "a"]),  # a quarter of the disk fits only the two newest
-        (400, 9, ["old", "a"]),  # 10 GiB must stay free
+        (400, 200, (), []),
+        (400, 200, ("old", "c"), ["old"]),
+        (200, 100, (), ["old", "a"]),  # a quarter of the disk fits only the two newest
+        (400, 9, (), ["old", "a"]),  # 10 GiB must stay free
+        (400, 9, ("c",), ["c"]),
     ],
 )
-def test_oldest_orphans_are_deleted_first_when_over_limit(
-    disk: int, free: int, deleted: list[str]
+def test_only_disposable_orphans_expire_and_they_make_room_before_the_oldest(
+    disk: int, free: int, disposable: tuple[str, ...], deleted: list[str]
 ) -> None:
     orphans = [
         ("c", NOW - 1, 20 * GIB),
@@ -52,7 +55,7 @@ def test_oldest_orphans_are_deleted_first_when_over_limit(
         ("b", NOW - 2, 9 * GIB),
         ("a", NOW - 3, 30 * GIB),
     ]
-    assert select_orphans_to_delete(orphans, NOW, disk * GIB, free * GIB) == deleted
+    assert select_orphans_to_delete(orphans, disposable, NOW, disk * GIB, free * GIB) == deleted
 
 
 async def test_orphan_whose_deletion_was_interrupted_is_not_listed_and_is_deleted_later(
@@ -174,6 +177,7 @@ async def test_orphan_is_reported_until_it_expires_and_is_adopted_only_once(tmp_
     orphans = OrphanedVolumes(
         tmp_path / "orphans", tmp_path / "volumes", measure, lambda: changes.append(1)
     )
+    orphans.is_disposable = lambda _service, _path: True
     await orphans.rescan_and_prune()
     for name, age_ms in (("new", 0), ("empty", 0), ("old", 2 * ORPHAN_RETENTION_MS)):
         metadata = OrphanedVolumeMetadata("db", "/data", RealClock().wall_ms() - age_ms)
@@ -214,3 +218,21 @@ async def test_services_latest_orphan_does_not_replace_a_volume_at_another_path(
         await w.nodes["node-1"].down()
         await wait_until(lambda: not operations.list_orphaned_data())
         assert w.volumes.free_bytes_by_node() == {}
+
+
+async def test_old_orphan_stays_and_is_reported_beside_those_of_a_busy_service(
+    tmp_path: Path,
+) -> None:
+    async def measure(_directory: Path) -> int:
+        return 1
+
+    orphans = OrphanedVolumes(tmp_path / "orphans", tmp_path / "volumes", measure, lambda: None)
+    names = ["db.0", *(f"cache.{number}" for number in range(MAX_REPORTED_ORPHANS + 5))]
+    for since_ms, name in enumerate(names):
+        metadata = OrphanedVolumeMetadata(name.partition(".")[0], "/data", since_ms)
+        (orphans.directory / name / DATA_DIR).mkdir(parents=True)
+        (orphans.directory / name / METADATA_FILE).write_bytes(msgspec.json.encode(metadata))
+    await orphans.rescan_and_prune()
+    assert len(list(orphans.directory.iterdir())) == len(names)
+    assert len(orphans.reports) == MAX_REPORTED_ORPHANS
+    assert {"db.0", names[-1]} <= {report.id for report in orphans.reports}

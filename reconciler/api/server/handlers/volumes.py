@@ -34,7 +34,7 @@ from reconciler.api.types.volumes import (
 )
 from reconciler.executor.containerd.rescue_record import Rescue
 from reconciler.executor.leader.volumes.move_and_delete import VolumeOperations
-from reconciler.executor.leader.volumes.rescue_advice import list_rescues
+from reconciler.executor.leader.volumes.rescue_advice import find_expiry_ms, list_rescues
 from reconciler.executor.leader.volumes.rescue_operations import RescueOperations
 from reconciler.executor.leader.volumes.restore_from_other_volume import (
     warn_about_work_on_copied_data,
@@ -86,24 +86,27 @@ async def list_volumes(ctx: RequestContext, call: calls.ListVolumes) -> VolumeLi
             ),
             lambda name: _build_volume_row(state, state.volumes[name], operations, holds),
         ),
-        left=tuple(row for row in _iter_orphan_rows(operations) if is_listed(row.service)),
+        left=tuple(row for row in _iter_orphan_rows(state, operations) if is_listed(row.service)),
     )
 
 
-def _iter_orphan_rows(operations: VolumeOperations | None) -> Iterator[OrphanedVolumeDataRow]:
+def _iter_orphan_rows(
+    state: State, operations: VolumeOperations | None
+) -> Iterator[OrphanedVolumeDataRow]:
     if operations is None:
         return
     entries: list[tuple[str, OrphanedVolumeReport | Rescue]] = [*operations.list_orphaned_data()]
     rescues = list_rescues(operations.loop.agents)
     entries += [(node, rescue) for rescue, node in rescues.items() if not rescue.failure]
     for node, data in entries:
+        expiry_ms = find_expiry_ms(data, state.live_spec(data.service))
         yield OrphanedVolumeDataRow(
             id=data.id,
             service=data.service,
             path=data.path,
             node=node,
             bytes=data.bytes,
-            until=responses.format_rfc3339(data.until_ms),
+            until=responses.format_optional_timestamp(expiry_ms) or "",
             rescue=isinstance(data, Rescue),
         )
 

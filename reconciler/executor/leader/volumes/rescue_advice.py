@@ -8,9 +8,11 @@ from pathlib import PurePosixPath
 
 import msgspec
 
+from reconciler.executor.containerd.file_kinds import DISPOSABLE_DIRECTORY_RE
 from reconciler.executor.containerd.rescue_record import MAX_NAMED_FILES, Rescue
 from reconciler.executor.leader.agent_connections import AgentPool
 from reconciler.executor.leader.deploy_warnings import add_lasting_warning
+from reconciler.executor.rpc.messages import OrphanedVolumeReport
 from reconciler.fsm.state import AllocOrRun, State
 from reconciler.fsm.state_records import Allocation, Deploy, WarningLabel, persistent_volumes
 from reconciler.language.source_text_and_errors import quote_string
@@ -60,12 +62,34 @@ def find_targets(rescue: Rescue, spec: ServiceSpec | None) -> list[RescueTarget]
 
 def is_disposable(rescue: Rescue, spec: ServiceSpec | None) -> bool:
     """Return True if the manifest says that a rescue's files need not survive."""
+    return all(_is_path_disposable(path, spec) for path in _list_paths([rescue]))
+
+
+def is_orphan_disposable(path: str, spec: ServiceSpec | None) -> bool:
+    """Return True if orphaned data need not survive: the manifest says so, or rescues ignore its
+    path, as they do `/tmp`.
+    """
+    directories = (path, *map(str, PurePosixPath(path).parents))
+    is_ignored = any(map(DISPOSABLE_DIRECTORY_RE.fullmatch, directories))
+    return is_ignored or _is_path_disposable(path, spec)
+
+
+def find_expiry_ms(data: Rescue | OrphanedVolumeReport, spec: ServiceSpec | None) -> int | None:
+    """Return when a rescue or orphaned data is deleted for its age, or None if it never is."""
+    if isinstance(data, Rescue):
+        expires = not data.is_irreplaceable(is_disposable=is_disposable(data, spec))
+    else:
+        expires = is_orphan_disposable(data.path, spec)
+    return data.until_ms if expires else None
+
+
+def _is_path_disposable(path: str, spec: ServiceSpec | None) -> bool:
     if spec is None:
         return False
     disposable = [*spec.disposable_paths, *spec.tmpfs]
     disposable += [volume.path for volume in spec.volumes if volume.ephemeral]
-    return spec.preview_alias is not None or all(
-        any(map(PurePosixPath(path).is_relative_to, disposable)) for path in _list_paths([rescue])
+    return spec.preview_alias is not None or any(
+        map(PurePosixPath(path).is_relative_to, disposable)
     )
 
 
@@ -170,6 +194,8 @@ def _iter_warning_sentences(
         yield f"{prefix} {files}, outside any volume."
         if rescue.failure:
             yield f"Nothing was kept: {rescue.failure}."
+        elif any(item.has_database for item in group):
+            yield "New containers start without that data, which is kept as a rescue."
         else:
             yield "New containers start without that data, which is kept for a week as a rescue."
         yield from _iter_choices(group, spec, volume, with_orphans)
