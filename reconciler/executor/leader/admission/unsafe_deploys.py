@@ -6,15 +6,16 @@ deploys, and a preview's data is disposable.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
 from reconciler.errors import Unprocessable
 from reconciler.executor.leader.admission.change_requests import AnyDeployRequest, RestartRequest
-from reconciler.executor.leader.admission.stage_types import PlannedDeploy
+from reconciler.executor.leader.admission.stage_types import DeployIntent, PlannedDeploy
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm.state_records import Obstacle
+from reconciler.language.misleading_settings import list_hidden_variables
 from reconciler.language.spec import Workload
 from reconciler.plan.releases.obstacle_effects import build_obstacle_rows
 from reconciler.plan.releases.obstacles import format_allow_unsafe, make_unsafe_obstacle
@@ -36,7 +37,10 @@ async def review_unsafe_changes(
     """
     if not isinstance(request, DeployRequest | RestartRequest):
         return planned
-    changes = list(find_detached_volumes(planned.plan.diffs, planned.state))
+    changes = [
+        *find_detached_volumes(planned.plan.diffs, planned.state),
+        *_find_hidden_variables(planned.intent),
+    ]
     changes = [change for change in changes if change.workload.preview_alias is None]
     refused = [item for item in changes if not _is_allowed(item.workload, request.allow_unsafe)]
     planned = _add_warnings(planned, [item.danger for item in changes if item not in refused])
@@ -55,6 +59,21 @@ async def review_unsafe_changes(
     rows = build_obstacle_rows([obstacle])
     plan = replace(planned.plan, view=replace(planned.plan.view, obstacles=rows))
     return replace(planned, plan=plan)
+
+
+def _find_hidden_variables(intent: DeployIntent) -> Iterator[UnsafeChange]:
+    """Yield each variable of an `env_file`, such as an encryption key, that a new secret hides."""
+    new_secrets = {item.name for item in intent.secrets.changes if item.is_new_generated_value}
+    if intent.manifest is None or not new_secrets:
+        return
+    for spec, key, secret in list_hidden_variables(intent.manifest.reading):
+        if secret in new_secrets:
+            yield UnsafeChange(
+                spec,
+                f"{spec.name} gets a newly generated value for {key}, which hides the value in "
+                "`env_file`",
+                f"To keep that value, remove {key} from `env`. Otherwise, remove it from the file",
+            )
 
 
 def _is_allowed(workload: Workload, allowed: Sequence[str]) -> bool:

@@ -1,4 +1,4 @@
-"""Deploys warn of a generated key that hides the app's own, and of unshared scratch volumes."""
+"""A generated key must not hide the app's own unnoticed, nor a scratch volume seem shared."""
 
 from __future__ import annotations
 
@@ -10,7 +10,10 @@ from click.testing import CliRunner
 from reconciler.cli.main import cli
 from reconciler.cli.settings import CliSettings
 from reconciler.executor.leader.admission.deploy_commands import AdmittedDeploy
+from reconciler.executor.leader.admission.unsafe_deploys import UnsafeDeployError
 from reconciler.executor.requests import DeployRequest
+from reconciler.fsm import commands as c
+from reconciler.fsm.state_records import Source
 from tests.executor.admission_harness import PINNED, AdmissionHarness, service_manifest
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -31,10 +34,12 @@ def format_env(value: str = "${secret(key)}") -> str:
     return f'env_file = "app.env"\nenv {{ SECRET_KEY = "{value}" }}'
 
 
-async def admit(harness: AdmissionHarness, text: str, env_file: str = OWN_KEY) -> AdmittedDeploy:
+async def admit(
+    harness: AdmissionHarness, text: str, env_file: str = OWN_KEY, **fields: object
+) -> AdmittedDeploy:
     files = {"app.mill": text.encode()}
     files |= {"app.env": env_file.encode()} if "app.env" in text else {}
-    request = DeployRequest(files=files, privileged=True)
+    request = DeployRequest(files=files, privileged=True, **fields)
     return await harness.admission.admit(harness.cluster.state, request)
 
 
@@ -43,14 +48,30 @@ def select_warnings(admitted: AdmittedDeploy, text: str) -> list[str]:
 
 
 @pytest.mark.parametrize("project", ["", 'project = "shop"\n'])
-async def test_generated_key_that_hides_the_apps_own_gets_one_warning_without_a_value(
+async def test_generated_key_that_hides_the_apps_own_is_refused_only_while_it_is_new(
     harness: AdmissionHarness, project: str
 ) -> None:
     text = project + GENERATED + service_manifest(extra=format_env()) + task_manifest(format_env())
+    with pytest.raises(UnsafeDeployError, match="remove SECRET_KEY from `env`") as caught:
+        await admit(harness, text)
+    assert "the-old-value" not in caught.value.what
+    await admit(harness, text, "OTHER=1\n")
+    with pytest.raises(UnsafeDeployError, match="refused: collect"):
+        await admit(harness, text, allow_unsafe=("web",))
+    harness.execute(await admit(harness, text, allow_unsafe=("web", "collect")))
+
     admitted = await admit(harness, text)
     (warning,) = select_warnings(admitted, HIDES)
     assert warning.startswith("in web, collect, `env` sets SECRET_KEY to the generated secret key")
     assert "the-old-value" not in str(admitted)
+
+
+async def test_environment_that_generates_its_own_key_is_refused(harness: AdmissionHarness) -> None:
+    text = GENERATED + service_manifest(extra=format_env())
+    harness.execute(await admit(harness, text, allow_unsafe=("web",)))
+    harness.cluster.submit(c.PutSource(Source(name="staging", url="/srv/a", environment="staging")))
+    with pytest.raises(UnsafeDeployError, match="web-staging gets a newly generated value"):
+        await admit(harness, text, environment_source="staging")
 
 
 async def test_key_that_another_manifest_has_generated_gets_the_warning(
