@@ -190,7 +190,7 @@ async def test_files_can_inherit_an_owner_and_a_run_can_have_a_user(
     in_box = ("exec", "-q", "box", "--", "busybox")
     for command in (("mkdir", "-p"), ("chown", "33:34")):
         assert (await mill.run(*in_box, *command, "/tmp/uploads"))[0] == 0
-    for name, options, owner in (("plain", (), b"0:0"), ("own", ("--inherit-owner",), b"33:34")):
+    for name, options, owner in (("plain", (), b"33:34"), ("own", ("--inherit-owner",), b"33:34")):
         target = f"/tmp/uploads/{name}"
         assert (await mill.run("cp", *options, f"{tmp_path}/.", f"box:{target}"))[0] == 0
         paths = (target, f"{target}/2027", f"{target}/2027/old.txt")

@@ -62,8 +62,8 @@ def parse_copy_path(text: str) -> ContainerPath | str:
 @click.option(
     "--inherit-owner",
     is_flag=True,
-    help="Give the files to the owner of the directory that they are copied into (default: the "
-    "container's user, which is root for many images)",
+    help="Give the files to the owner of the directory that they are copied into, even if the "
+    "container's user is not root",
 )
 @_node_option
 @_alloc_option
@@ -75,7 +75,8 @@ def copy_files(
     """Copy files to or from a container.
 
     One of FROM and TO is SERVICE:PATH or ALLOCATION:PATH, and the other is a local path, or - for a
-    tar stream.
+    tar stream. Files in the container belong to its user or, if that is root, to the owner of their
+    directory.
 
     Arguments:
       FROM: File or directory to copy; DIR/. copies only the contents
@@ -84,7 +85,7 @@ def copy_files(
     Examples:
       mill cp web:/app/report.csv .
       mill cp ./fixtures web:/tmp
-      mill cp --inherit-owner uploads/. web:/app/uploads
+      mill cp uploads/. web:/app/uploads
     """
     source_path = parse_copy_path(source)
     target_path = parse_copy_path(target)

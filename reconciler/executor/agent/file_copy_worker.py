@@ -34,7 +34,8 @@ def main(arguments: list[str]) -> int:
             sys.stdout.flush()
         else:
             owner = (int(uid), int(gid))
-            if "--inherit-owner" in options:
+            # An image that starts as root usually runs its app as the directory's owner.
+            if owner[0] == 0 or "--inherit-owner" in options:
                 owner = _find_inherited_owner(path) or owner
             extract_tar_stream(sys.stdin.buffer, path, owner)
     except TarStreamError as error:

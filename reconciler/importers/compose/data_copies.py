@@ -28,7 +28,7 @@ def advise_on_copying(
     directory = home + shlex.quote(path)
     advice = (
         "copy it once the service is running:\n"
-        f"  mill cp --inherit-owner {directory}/. {workload}:{shlex.quote(target)}"
+        f"  mill cp {directory}/. {workload}:{shlex.quote(target)}"
     )
     if _PLAIN_FILES_RE.search(target):
         return advice
