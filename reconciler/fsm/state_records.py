@@ -205,6 +205,8 @@ class Revision(ImmutableRecord, frozen=True, kw_only=True):
     generation: int = 0
     deploy: str = ""
     at_ms: int = 0
+    restored_spec_hash: str = ignorable_by_older_nodes("")
+    """If a rollback has kept live access rules, the spec of its target, which lacks them."""
 
 
 class StackRecord(ImmutableRecord, frozen=True, kw_only=True, since=8):
@@ -486,6 +488,8 @@ class ServiceChange(
     """Stop each replica before its replacement starts, in a rolling update or in its revert."""
     rejected_containers: tuple[RejectedContainers, ...] | None = ignorable_by_older_nodes(None)
     """All of the service's rejected containers after this change, or None if unchanged."""
+    restored_spec_hash: str = ignorable_by_older_nodes("")
+    """See `Revision`."""
 
     @property
     def is_outside_git(self) -> bool:

@@ -28,6 +28,8 @@ sources and their commits, and `cluster_file` compares the cluster's own setting
 | What else does a rollback change? | `rollback_effects`, `kept_routes`, `port_allow_lists` |
 | Would a service lose its data? | `unsafe_changes` |
 | Does a new image change the data? | `upgrades`, `database_upgrades`, `upgraded_data_advice` |
+| Which access rules does a rollback keep? | `kept_access_rules`, `access_rules` |
+| How is a spec stored? | `spec_commands` |
 | What does a rollback with data restore? | `data_rollback` |
 | Which backups are made, tested and kept? | `backups`, `backup_verification`, `backup_retention` |
 | Which data has no backup? | `unprotected_volumes`, `dump_warnings` |

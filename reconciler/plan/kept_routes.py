@@ -33,8 +33,10 @@ def with_routes_of(target: ServiceSpec, live: ServiceSpec) -> ServiceSpec:
     return spec
 
 
-def describe_kept_rules(target: ServiceSpec, live: ServiceSpec, revision: int) -> list[str]:
-    """Return a warning for each access rule or port of the live routes that differs in `target`."""
+def describe_kept_rules(target: ServiceSpec, live: ServiceSpec, label: str) -> list[str]:
+    """Return a warning for each access rule or port of the live routes that differs in `target`,
+    which the warning calls `label`.
+    """
     places_by_difference: dict[tuple[str, str, str], list[str]] = {}
     for place, earlier, kept in _pair_routes(target, live):
         for name in _COMPARED_ATTRIBUTES:
@@ -49,7 +51,7 @@ def describe_kept_rules(target: ServiceSpec, live: ServiceSpec, revision: int) -
             places_by_difference.setdefault(difference, []).append(f"tcp port {port}")
     warnings = [
         f"{live.name} keeps {name} {_shorten(new)} on {join_with_limit(places, MAX_LISTED_ROUTES)}"
-        f"; revision {revision} had {_shorten(old)}"
+        f"; {label} had {_shorten(old)}"
         for (name, old, new), places in places_by_difference.items()
     ]
     if omitted := warnings[MAX_DIFFERENCES:]:

@@ -1,17 +1,16 @@
-"""Keep the allow lists of raw ports in a rollback, or describe how they change. Pure."""
+"""Keep the allow lists of raw ports in a rollback with `--keep-routes`. Pure."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 
 from msgspec.structs import replace
 
 from reconciler.language.spec import ListenPortSpec, ServiceSpec
 from reconciler.language.value_formatting import format_nonempty_list
 
-MAX_WARNINGS = 50
 MAX_LISTED_NETWORKS = 10
-"""These limits keep the warnings for hundreds of ports within a log entry."""
+"""This limit keeps the warnings for hundreds of ports within a log entry."""
 
 
 def keep_allow_lists(target: ServiceSpec, live: ServiceSpec) -> tuple[ListenPortSpec, ...]:
@@ -45,44 +44,6 @@ def _list_differing_ports(specs: Iterable[ServiceSpec], others: Iterable[Service
     first = map_allow_lists(specs)
     second = map_allow_lists(others)
     return [port for port in sorted(first | second) if first.get(port, ()) != second.get(port, ())]
-
-
-def describe_changed_allow_lists(
-    live: Sequence[ServiceSpec], targets: Sequence[ServiceSpec]
-) -> list[str]:
-    """Return a warning for each allow list that a rollback adds, removes or changes.
-
-    Ports are compared by number, because one may also go back to another service.
-    """
-    before = map_allow_lists(live)
-    after = map_allow_lists(targets)
-    owners = {
-        listen.port: spec.name
-        for spec in live
-        for listen in spec.listens
-        if listen.protocol == "tcp"
-    }
-    warnings = []
-    for port in _list_differing_ports(live, targets):
-        if port not in before:
-            continue
-        subject = f"the allow list of tcp port {port} of {owners[port]}"
-        if port not in after:
-            warnings.append(f"this rollback removes {subject}, and closes that port")
-        elif not after[port]:
-            warnings.append(f"this rollback removes {subject}, so everyone can connect to it")
-        elif not before[port]:
-            warnings.append(
-                f"this rollback adds an allow list to tcp port {port} of {owners[port]}, so all "
-                f"clients outside {format_allow_list(after[port])} lose access"
-            )
-        else:
-            old = format_allow_list(before[port])
-            new = format_allow_list(after[port])
-            warnings.append(f"this rollback changes {subject} from {old} to {new}")
-    if omitted := warnings[MAX_WARNINGS:]:
-        warnings[MAX_WARNINGS:] = [f"this rollback changes {len(omitted)} more allow lists"]
-    return warnings
 
 
 def map_allow_lists(specs: Iterable[ServiceSpec]) -> dict[int, tuple[str, ...]]:

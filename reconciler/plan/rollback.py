@@ -30,7 +30,6 @@ from reconciler.language.spec import TaskSpec, Workload, container_secret_names
 from reconciler.plan.deploy_plan import DeployPlan
 from reconciler.plan.diff import MANUAL_OWNER, DesiredService, ServiceDiff
 from reconciler.plan.merged_warnings import merge_warnings
-from reconciler.plan.port_allow_lists import describe_changed_allow_lists
 from reconciler.plan.releases.history import (
     Release,
     find_release_history,
@@ -43,7 +42,12 @@ from reconciler.plan.releases.recorded_digests import describe_digest_change
 from reconciler.plan.releases.retention import find_revision_of_release, find_revision_of_version
 from reconciler.plan.releases.rollback_targets import list_rolled_back_services
 from reconciler.plan.releases.same_code import classify_manual_difference, is_rebuild_of
-from reconciler.plan.releases.versions import WorkloadVersion, get_version, list_changes
+from reconciler.plan.releases.versions import (
+    WorkloadVersion,
+    get_restored_spec,
+    get_version,
+    list_changes,
+)
 from reconciler.plan.releases.watch_scope import is_hotfix_change, list_changes_to_revert
 from reconciler.plan.rollback_effects import describe_changed_mounts
 from reconciler.plan.same_version import is_same_version_and_scale
@@ -274,9 +278,9 @@ def _desired_service_for(state: State, service: Service, revision: Revision) -> 
     """Return the desired service for a rollback to `revision`, keeping the current replica count if
     a user has scaled the service.
     """
-    spec = state.spec_of_revision(revision)
-    live = state.live_spec(service.name)
+    spec = get_restored_spec(state, revision)
     running = service.find_revision(service.live)
+    live = get_restored_spec(state, running) if running else None
     if (
         live
         and running
@@ -373,7 +377,6 @@ def list_rollback_warnings(
         if change.action != "remove"
         and (spec := specs.get(change.spec_hash) or state.specs.get(change.spec_hash))
     }
-    replaced = [spec for change in changes if (spec := state.live_spec(change.service))]
     restarts: list[str] = []
     for change in changes:
         live = state.live_revision(change.service)
@@ -401,7 +404,6 @@ def list_rollback_warnings(
     if migrations:
         migrations.append("a later fix or revert must keep the files of migrations that ran")
     return (
-        *describe_changed_allow_lists(replaced, list(targets.values())),
         *migrations,
         *(
             f"secret {name} returns from version {current} to version {restored}; check that "
@@ -494,7 +496,11 @@ def list_hotfixes_undone_by_revert(
 
 
 def list_warnings_of_revert(
-    state: State, failed: Deploy, changes: Sequence[ServiceChange], failed_service: str = ""
+    state: State,
+    failed: Deploy,
+    changes: Sequence[ServiceChange],
+    failed_service: str = "",
+    kept_secrets: Sequence[str] = (),
 ) -> tuple[str, ...]:
     """Return the warnings of the automatic rollback of `failed`."""
     services = {change.service for change in changes}
@@ -502,7 +508,7 @@ def list_warnings_of_revert(
     secrets = [
         (change.name, change.version, change.previous_version)
         for change in failed.secrets
-        if change.action == "update"
+        if change.action == "update" and change.name not in kept_secrets
     ]
     warnings = list_rollback_warnings(state, [failed, *later], changes, secrets)
     restored: list[ServiceChange | Task] = [*changes, *failed.before_tasks]

@@ -9,7 +9,7 @@ from reconciler.fsm.state_records import Deploy, persistent_volumes
 from reconciler.language.spec import ServiceSpec, TaskSpec
 from reconciler.plan.diff import changed_fields
 from reconciler.plan.merged_warnings import merge_warnings
-from reconciler.plan.releases.versions import get_version, list_versions
+from reconciler.plan.releases.versions import get_deployed_version, list_changes
 
 MAX_LISTED_SETTINGS = 50
 """The limit for one workload, because a warning must fit into a log entry."""
@@ -36,9 +36,10 @@ def describe_changed_mounts(live: ServiceSpec | None, target: ServiceSpec | None
 def describe_changed_settings(state: State, rollback: Deploy) -> tuple[str, ...]:
     """Return a warning for each workload whose settings a rollback is about to change."""
     warnings = []
-    for name, target in list_versions(state, rollback).items():
+    for name, change in list_changes(rollback).items():
+        target = get_deployed_version(state, change)
         running = state.live_revision(name) or state.tasks.get(name)
-        old = get_version(state, running).spec if running else None
+        old = get_deployed_version(state, running).spec if running else None
         changes = []
         if isinstance(old, ServiceSpec) and isinstance(target.spec, ServiceSpec):
             changes = changed_fields(old, target.spec)

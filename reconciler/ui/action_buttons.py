@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from reconciler.api.types.hotfixes import HotfixRow
 from reconciler.api.types.pipelines import StageRow
-from reconciler.api.types.plans import DeployPlanResponse
+from reconciler.api.types.plans import DeployPlanResponse, ServiceRollbackPlanResponse
 from reconciler.api.types.rows import NodeRow, RevisionRow, ServiceResponse, TaskRow
 from reconciler.api.types.sources import SourceRow
 from reconciler.api.types.volumes import VolumeResponse
@@ -72,6 +72,7 @@ class ActionButton(msgspec.Struct, frozen=True, kw_only=True):
     holdable_source: str = ""
     """The source that the form offers to hold."""
     can_keep_secrets: bool = False
+    can_restore_access: bool = False
 
     @property
     def call(self) -> FormCall:
@@ -88,7 +89,9 @@ class ActionButton(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def build_service_action_buttons(
-    state: ClusterSnapshot, service: ServiceResponse, rollback_plan: DeployPlanResponse | None
+    state: ClusterSnapshot,
+    service: ServiceResponse,
+    rollback_plan: ServiceRollbackPlanResponse | None,
 ) -> list[ActionButton]:
     """Return the rollback, restart and scale actions that apply to a service."""
     name = service.name
@@ -142,15 +145,21 @@ def build_service_action_buttons(
 
 
 def _add_rollback_plan(
-    button: ActionButton, service: str, plan: DeployPlanResponse | None
+    button: ActionButton, service: str, plan: ServiceRollbackPlanResponse | None
 ) -> ActionButton:
     if plan is None:
         step = f"Its settings and mounts go back too; see mill rollback {service} --dry-run."
-        return replace(button, steps=(*button.steps, step))
+        # There is also no plan if the rollback would change only access rules.
+        return replace(button, steps=(*button.steps, step), can_restore_access=True)
     # The form has its own sentence about the hold, which depends on a checkbox.
     warnings = (f"Warning: {text}." for text in plan.warnings if "use --hold" not in text)
     changes = (*button.changes, *list_changed_settings(plan))
-    return replace(button, changes=changes, steps=(*button.steps, *warnings))
+    return replace(
+        button,
+        changes=changes,
+        steps=(*button.steps, *warnings),
+        can_restore_access=bool(plan.keeps_access),
+    )
 
 
 def list_changed_settings(plan: DeployPlanResponse) -> list[tuple[str, str, str]]:

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+from contextlib import suppress
 
 import msgspec
+from msgspec.structs import replace
 
 from reconciler.api.calls.plans import PlanSourceRollback
 from reconciler.api.calls.releases import ListReleases
@@ -89,7 +91,7 @@ def build_cancel_buttons(source: SourceRow) -> list[ActionButton]:
 async def _fetch_offer(api: InProcessApiClient, source: SourceRow, target: str) -> RollbackOffer:
     try:
         async with asyncio.timeout(PLAN_TIMEOUT_S):
-            plan = await api.call(PlanSourceRollback(source.name, to=target))
+            plan = await _fetch_plan(api, source.name, target)
     except ApiResponseError as error:
         problem = capitalize_and_add_period(error.what)
         if error.hint:
@@ -100,6 +102,18 @@ async def _fetch_offer(api: InProcessApiClient, source: SourceRow, target: str) 
     if not plan.release:  # A rollback form must name the live release.
         return RollbackOffer([], f"Nothing is live. Use mill git rollback {source.name}.")
     return RollbackOffer([_build_rollback_button(source, plan)])
+
+
+async def _fetch_plan(api: InProcessApiClient, name: str, to: str) -> SourceRollbackPlanResponse:
+    """Return a rollback's plan, also if the rollback is possible only with `restore_access`."""
+    try:
+        return await api.call(PlanSourceRollback(name, to=to))
+    except ApiResponseError as error:
+        with suppress(ApiResponseError):
+            plan = await api.call(PlanSourceRollback(name, to=to, restore_access=True))
+            warning = "this rollback is possible only if you restore the earlier access rules"
+            return replace(plan, keeps_access=True, warnings=(*plan.warnings, warning))
+        raise error
 
 
 def _build_rollback_button(source: SourceRow, plan: SourceRollbackPlanResponse) -> ActionButton:
@@ -138,6 +152,7 @@ def _build_rollback_button(source: SourceRow, plan: SourceRollbackPlanResponse) 
         expected=None,
         asks_reason=True,
         can_keep_secrets=bool(plan.secrets),
+        can_restore_access=bool(plan.keeps_access),
         command=f"mill git rollback {name} --to {target.id}",
         submit_label=f"Roll back {name} to {format_release_name(target)}",
         changes=(*changes, *list_changed_settings(plan)),

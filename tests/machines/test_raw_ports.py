@@ -150,5 +150,7 @@ def test_postgres_allow_list_applies_on_both_nodes_and_after_a_reboot_and_a_roll
         check_only_office_is_served()
 
         result = machines.run_mill(1, "rollback", "db", "--to", "1")
-        assert "removes the allow list of tcp port 5432 of db" in result.stdout + result.stderr
+        assert "would only remove or change access rules" in result.stderr
+        check_only_office_is_served()
+        machines.mill(1, "rollback", "db", "--to", "1", "--restore-access")
         machines.wait_until(lambda: all(is_served(STRANGER, node) for node in NODES))

@@ -98,12 +98,14 @@ def test_probe_host_is_stored_only_if_it_would_change(change: dict, expected: st
     ],
 )
 def test_rule_that_differs_is_named(earlier: list, live: list, kept: str, had: str) -> None:
-    warnings = describe_kept_rules(replace(SPEC, routes=earlier), replace(SPEC, routes=live), 3)
+    warnings = describe_kept_rules(
+        replace(SPEC, routes=earlier), replace(SPEC, routes=live), "revision 3"
+    )
     assert warnings == [f"web keeps {kept}; revision 3 had {had}"] * bool(kept)
 
 
 def test_warnings_for_hundreds_of_rules_are_limited() -> None:
     routes = [Route(host=f"{n}.test", allow=(f"2001:db8::{n}",) * 100) for n in range(300)]
-    warnings = describe_kept_rules(SPEC, replace(SPEC, routes=routes), 1)
+    warnings = describe_kept_rules(SPEC, replace(SPEC, routes=routes), "revision 1")
     assert warnings[-1] == "web keeps 250 more rules that differ"
     assert len("".join(warnings)) < 20_000

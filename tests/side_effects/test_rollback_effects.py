@@ -6,7 +6,9 @@ import re
 
 import pytest
 
+from reconciler.plan.releases.history import find_release_history
 from tests.docs.pages import read_page
+from tests.releases.world import find_form
 from tests.side_effects.migrating_apps import HEALTH, STACK, WATCHED_WIKI, WIKI, AppWorld, Data
 
 pytestmark = pytest.mark.stored_data
@@ -26,16 +28,39 @@ def read_last_deploy_page(apps: AppWorld) -> str:
 @pytest.mark.parametrize(
     "command", ["rollback wiki", "git rollback prod", "rollback wiki --with-data"]
 )
-def test_rollback_names_the_allow_list_that_it_removes(apps: AppWorld, command: str) -> None:
+def test_rollback_keeps_an_allow_list_and_prints_the_command_that_removes_it(
+    apps: AppWorld, command: str
+) -> None:
     apps.install(WIKI.replace("upgrade", 'port = 80; route "a.test" { }\n  upgrade'), git=True)
     apps.bump("1-patch")
     apps.change('"a.test" { }', f'"a.test" {{ allow = ["{NETWORK}"] }}')
     apps.apply()
-    for page in ("/services/wiki", "/sources/prod"):
-        assert re.search(f"wiki: route.*{NETWORK}", apps.admin.open_page(page).text)
-    assert apps.mill(f"{command} --dry-run").count(NETWORK) == 1
-    assert NETWORK in apps.mill(f"{command} --yes")
-    assert NETWORK in read_last_deploy_page(apps)
+    if command != "rollback wiki --with-data":
+        assert "nothing was changed" in apps.mill(f"{command} --yes", 6)
+        history = find_release_history(apps.state, "prod")
+        command += " --to " + ("1" if "wiki" in command else next(iter(history.releases)))
+    kept = f'wiki keeps allow ["{NETWORK}"] on a.test/'
+    assert kept in apps.mill(f"{command} --dry-run")
+    output = apps.mill(f"{command} --yes")
+    assert kept in output
+    assert kept in read_last_deploy_page(apps)
+    spec = apps.state.live_spec("wiki")
+    assert (spec.image.endswith(":1"), spec.routes[0].allow) == (True, (NETWORK,))
+    assert NETWORK in apps.mill(re.search("run: mill (.* --restore-access)", output)[1] + " --yes")
+    assert apps.state.live_spec("wiki").routes[0].allow == ()
+
+
+@pytest.mark.parametrize("page", ["/services/wiki", "/sources/prod"])
+def test_form_removes_an_allow_list_only_with_its_checkbox(apps: AppWorld, page: str) -> None:
+    apps.install(WIKI.replace("upgrade", 'port = 80; route "a.test" { }\n  upgrade'), git=True)
+    apps.change('"a.test" { }', f'"a.test" {{ allow = ["{NETWORK}"] }}')
+    apps.apply()
+    form = find_form(apps.admin.open_page(page), f"{page}/rollback")
+    assert "restore_access" in [field.attributes["name"] for field in form.find_all("input")]
+    assert "would only remove or change access rules" in apps.admin.submit(form).text
+    assert apps.admin.submit(form, restore_access="1").status_code == 303
+    assert "changes the settings of wiki" in apps.mill("deploy-show -f")
+    assert apps.state.live_spec("wiki").routes[0].allow == ()
 
 
 def test_many_variables_are_counted_and_hide_no_route(apps: AppWorld) -> None:
@@ -227,8 +252,8 @@ def test_long_route_does_not_hide_the_allow_list_that_it_loses(apps: AppWorld) -
     )
     apps.change(target, f'{target}; allow = ["{NETWORK}"]')
     apps.apply()
-    assert NETWORK in apps.mill("rollback wiki --dry-run")
-    assert NETWORK in apps.mill("rollback wiki --yes")
+    assert NETWORK in apps.mill("rollback wiki --restore-access --dry-run")
+    assert NETWORK in apps.mill("rollback wiki --restore-access --yes")
 
 
 def test_failed_pull_of_the_old_image_says_nothing_about_the_data(apps: AppWorld) -> None:

@@ -24,6 +24,8 @@ from reconciler.api.types.plans import (
 )
 from reconciler.api.types.rows import ManifestFilesRequest
 
+_RestoreAccessParam = Annotated[bool, Query("Restore the earlier access rules too")]
+
 
 class PlanSourceCommit(Call[DeployPlanResponse], frozen=True):
     """Plan the deploy of a commit of a source."""
@@ -45,6 +47,7 @@ class PlanSourceRollback(Call[SourceRollbackPlanResponse], frozen=True):
     to: Annotated[str, Query("Commit or release to go to instead of the previous release")] = ""
     keep_secrets: Annotated[bool, Query("Keep the current values of declared secrets")] = False
     strategy: StrategyParam = ""
+    restore_access: _RestoreAccessParam = False
 
 
 class PlanServiceRollback(Call[ServiceRollbackPlanResponse], frozen=True):
@@ -59,6 +62,7 @@ class PlanServiceRollback(Call[ServiceRollbackPlanResponse], frozen=True):
     hold: Annotated[bool, Query("Plan to hold the services' source")] = False
     strategy: StrategyParam = ""
     keep_routes: Annotated[bool, Query("Go to other containers, and keep the live routes")] = False
+    restore_access: _RestoreAccessParam = False
 
 
 class PlanRollbackWithData(Call[RollbackWithDataPlanResponse], frozen=True):

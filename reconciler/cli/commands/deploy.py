@@ -343,6 +343,12 @@ class _RevisionOrDeploy(click.IntRange):
     "from the current ones",
 )
 @click.option(
+    "--restore-access",
+    is_flag=True,
+    help="Restore the earlier passwords, logins and allow lists too, even if that opens a route or "
+    "a port",
+)
+@click.option(
     "--with-data",
     is_flag=True,
     help="Undo the service's last upgrade, and restore the backups that preceded it",
@@ -367,6 +373,7 @@ def roll_back_services(
     hold: bool | None,
     reason: str,
     keep_routes: bool,
+    restore_access: bool,
     with_data: bool,
     volumes: tuple[str, ...],
     strategy: str | None,
@@ -377,7 +384,8 @@ def roll_back_services(
 
     A revision is a deployed version of a service. The service keeps its current number of replicas,
     unless you pass --to. The service gets the newest values of its secrets. If only a secret has
-    changed since the revision, the service gets the secret's earlier value instead.
+    changed since the revision, the service gets the secret's earlier value instead. It keeps
+    its live access rules, unless you pass --restore-access.
 
     If a service comes from git, the next commit that changes the service replaces the rollback. To
     prevent that, add --hold. On a terminal, the command shows the plan and asks first.
@@ -397,8 +405,9 @@ def roll_back_services(
       mill rollback gitea --with-data --volume db
     """
     if with_data:
-        if keep_routes:
-            raise click.UsageError("--keep-routes cannot be used with --with-data")
+        if keep_routes or restore_access:
+            option = "--keep-routes" if keep_routes else "--restore-access"
+            raise click.UsageError(f"{option} cannot be used with --with-data")
         if also or strategy or hold is False:
             raise click.UsageError(
                 "--with-data takes one service, and neither --strategy nor --no-hold; name the "
@@ -423,12 +432,18 @@ def roll_back_services(
     if hold is None and asks:
         hold = _offer_hold(settings, (service, *also))
     body = RollbackServiceRequest(
-        to, hold or UNSET, reason or UNSET, keep_routes=keep_routes or UNSET
+        to,
+        hold or UNSET,
+        reason or UNSET,
+        keep_routes=keep_routes or UNSET,
+        restore_access=restore_access or UNSET,
     )
     if dry_run or asks:
         plan, raw = send_call(
             settings,
-            PlanServiceRollback(service, also, to, bool(hold), strategy or "", keep_routes),
+            PlanServiceRollback(
+                service, also, to, bool(hold), strategy or "", keep_routes, restore_access
+            ),
         )
         lines = [f"  {sanitize_line(plan.summary)}", *format_plan(plan)]
         if dry_run:

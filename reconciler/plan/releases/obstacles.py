@@ -26,12 +26,19 @@ from reconciler.fsm.state_records import (
 )
 from reconciler.plan.deploy_plan import DeployPlan
 from reconciler.plan.diff import ServiceDiff
+from reconciler.plan.kept_access_rules import list_login_secrets
 from reconciler.plan.releases.commit_deploys import find_last_git_deploy
+from reconciler.plan.releases.history import find_release_history
 from reconciler.plan.releases.hotfix_changes import list_hotfix_obstacles
 from reconciler.plan.releases.next_step import describe_hold, find_undone_hold
 from reconciler.plan.releases.rolled_back import list_rolled_back_parts
 from reconciler.plan.releases.sync_requests import SyncOptions, find_sync_options
-from reconciler.plan.releases.versions import WorkloadVersion, get_version, list_changes
+from reconciler.plan.releases.versions import (
+    WorkloadVersion,
+    get_deployed_version,
+    get_version,
+    list_changes,
+)
 from reconciler.plan.stored_reasons import is_cancelled_by_user
 from reconciler.plan.tasks import TaskDiff
 from reconciler.plan.worker_order import add_dependency_advice
@@ -144,7 +151,7 @@ def _iter_holds(state: State, source: Source, candidate: CandidateCommit) -> Ite
             yield replace(obstacle, text=text)
     elif (
         find_undone_hold(state, source)  # what runs is the bad version again
-        or any(change.action == "update" for change in plan.secrets)
+        or _changes_held_secret(state, hold, plan)
         or list_moving_workloads(state, source.name) & {*hold.services}
     ):
         yield obstacle
@@ -173,7 +180,25 @@ def _changes_held_workload(
     if name not in hold.services or (new.runs_only_in_deploys and name not in hold.cancelled):
         return False
     running = state.live_revision(name) or state.tasks.get(name)
-    return differs or running is None or not new.is_same_as(get_version(state, running))
+    if differs or running is None:
+        return True
+    # A revert may also undo the access rules that the rollback has kept, or leave them in place.
+    versions = get_version(state, running), get_deployed_version(state, running)
+    return not any(map(new.is_same_as, versions))
+
+
+def _changes_held_secret(state: State, hold: SourceDeployHold, plan: DeployPlan) -> bool:
+    """Return True if a commit changes a secret, other than logins that the rollback has kept."""
+    changes = [change for change in plan.secrets if change.action == "update"]
+    release = find_release_history(state, hold.source).releases.get(hold.release)
+    if not changes or release is None:
+        return bool(changes)
+    logins = list_login_secrets(state, filter(None, map(state.live_spec, state.services)))
+    restored = {pin.name: pin.version for pin in release.secrets}
+    return any(
+        change.name not in logins or restored.get(change.name) == change.previous_version
+        for change in changes
+    )
 
 
 def _iter_removals(

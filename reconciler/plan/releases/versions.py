@@ -5,10 +5,11 @@ from __future__ import annotations
 from typing import Protocol
 
 import msgspec
+from msgspec.structs import replace
 
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Revision, ServiceChange, Task, TaskChange
-from reconciler.language.spec import TaskSpec, Workload
+from reconciler.language.spec import ServiceSpec, TaskSpec, Workload, spec_hash
 from reconciler.plan.same_version import hash_built_spec, is_same_version, is_same_version_and_scale
 
 
@@ -82,7 +83,34 @@ class WorkloadVersion(msgspec.Struct, frozen=True):
 def get_version(
     state: State, record: ServiceChange | TaskChange | Revision | Task
 ) -> WorkloadVersion:
-    """Return the version that a change deploys, or that a revision or a task runs."""
+    """Return the version that a change deploys, or that a revision or a task runs.
+
+    After a rollback that has kept access rules, this is the version of the rollback's target.
+    """
+    deployed = get_deployed_version(state, record)
+    key = record.restored_spec_hash if isinstance(record, ServiceChange | Revision) else ""
+    if not key:
+        return deployed
+    spec = state.specs.get(key)
+    if spec is None:
+        return deployed if deployed.spec else WorkloadVersion(key, record.digest)
+    if isinstance(deployed.spec, ServiceSpec) and deployed.spec.replicas != spec.replicas:
+        spec = replace(spec, replicas=deployed.spec.replicas)
+        key = spec_hash(spec)
+    return WorkloadVersion(key, record.digest, spec)
+
+
+def get_restored_spec(state: State, revision: Revision) -> ServiceSpec:
+    """Return a revision's spec without any access rules that a rollback has kept."""
+    spec = get_version(state, revision).spec
+    assert isinstance(spec, ServiceSpec), "the spec of a revision is never pruned"
+    return spec
+
+
+def get_deployed_version(
+    state: State, record: ServiceChange | TaskChange | Revision | Task
+) -> WorkloadVersion:
+    """Return a record's version with any access rules that a rollback has kept."""
     spec = state.specs.get(record.spec_hash) or state.task_specs.get(record.spec_hash)
     built = record.built_spec_hash if isinstance(record, ServiceChange | TaskChange) else ""
     return WorkloadVersion(record.spec_hash, record.digest, spec, built)

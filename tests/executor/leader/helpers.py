@@ -5,10 +5,7 @@ from __future__ import annotations
 import msgspec
 from msgspec.structs import replace
 
-from reconciler.executor.leader.admission.deploy_commands import (
-    AdmittedDeploy,
-    build_store_spec_commands,
-)
+from reconciler.executor.leader.admission.deploy_commands import AdmittedDeploy
 from reconciler.executor.rpc.messages import ProbeConfig
 from reconciler.fsm import commands as c
 from reconciler.fsm.commands import StartDeploy
@@ -22,6 +19,7 @@ from reconciler.language.spec import (
 )
 from reconciler.plan.deploy_plan import make_deploy_plan
 from reconciler.plan.diff import DesiredService
+from reconciler.plan.spec_commands import build_store_spec_commands
 from tests.executor.admission_harness import AdmissionHarness
 from tests.executor.world import ExecutorCluster
 

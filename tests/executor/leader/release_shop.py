@@ -8,10 +8,8 @@ from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployFailure, DeployTrigger
-from reconciler.plan.releases.retention import with_retained_revisions
-from reconciler.plan.releases.rollback_targets import find_origin_of_automatic_rollback
 from reconciler.plan.releases.running import find_commit_of_revision, list_differences_from_git
-from reconciler.plan.rollout_strategy import plan_deploy_revert
+from reconciler.plan.watches import make_revert_commands
 from tests.executor.admission_harness import PINNED, AdmissionHarness, service_manifest
 from tests.executor.leader.source_with_secrets import (
     FILES,
@@ -47,15 +45,9 @@ class Shop(SourceUnderTest):
         """Revert the watched deploy, as the leader does."""
         state = self.state
         [deploy] = state.deploys_in_post_deploy_watch()
-        changes = plan_deploy_revert(state, deploy, state.allocations.keys())
-        revert = self.harness.cluster.submit(
-            c.RevertDeploy(
-                deploy.id,
-                with_retained_revisions(changes, state, is_revert=True),
-                DeployFailure(reason="500s", service="web"),
-                find_origin_of_automatic_rollback(state, deploy),
-            )
-        ).active_deploy
+        failure = DeployFailure(reason="500s", service="web")
+        for command in make_revert_commands(state, deploy, state.allocations.keys(), failure):
+            revert = self.harness.cluster.submit(command).active_deploy
         self.harness.cluster.submit(c.ConfirmDeployRoutes(revert))
         self.harness.cluster.submit(c.FinishDeploy(revert))
 

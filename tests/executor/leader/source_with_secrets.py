@@ -68,8 +68,8 @@ class SourceUnderTest:
         self.harness.cluster.submit(c.RollBackDeploy(deploy, failure))
         self.harness.cluster.submit(c.EndRollback(deploy, "rolled_back"))
 
-    async def roll_back(self, commit: str = "", *, keep_secrets: bool = False) -> AdmittedDeploy:
-        request = SourceRollbackRequest(self.name, commit, ROLLBACK, keep_secrets=keep_secrets)
+    async def roll_back(self, commit: str = "", **options: bool) -> AdmittedDeploy:
+        request = SourceRollbackRequest(self.name, commit, ROLLBACK, **options)
         admitted = await self.harness.admission.admit(self.harness.cluster.state, request)
         self.harness.execute(admitted)
         return admitted

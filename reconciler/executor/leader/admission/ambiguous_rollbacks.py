@@ -18,6 +18,7 @@ from reconciler.executor.leader.admission.change_requests import (
 from reconciler.executor.leader.admission.source_protection import can_restore_hotfixes
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, Revision, Service
+from reconciler.plan.kept_access_rules import RESTORE_OPTION
 from reconciler.plan.releases.history import Release, find_release_history
 from reconciler.plan.releases.rollback_targets import (
     find_previous_revision,
@@ -60,6 +61,8 @@ def _check_source(request: SourceRollbackRequest, state: State) -> None:
             is_allowed=partial(can_restore_hotfixes, state, request.origin, name),
         )
         option = " --keep-secrets" if request.keep_secrets else ""
+        if request.restore_access:
+            option += f" {RESTORE_OPTION}"
         choices.append(
             f"to go back to {target.description}, run: "
             f"mill git rollback {name} --to {_name_release(state, name, target)}{option}"
@@ -81,6 +84,8 @@ def _check_services(request: RollbackRequest, state: State) -> None:
     option = " --hold" if request.hold else ""
     if request.keep_routes:
         option += " --keep-routes"
+    if request.restore_access:
+        option += f" {RESTORE_OPTION}"
     choices += [
         f"to roll {service.name} back to {_describe_revision(state, service, target)}, run: "
         f"mill rollback {service.name} --to {target.number}{option}"

@@ -41,6 +41,7 @@ class RollbackRequest(ChangeOptions, frozen=True):
     """A request to roll services back to earlier revisions.
 
     `hold` also pauses their git source. `expected_to` is the target that the user has reviewed.
+    `restore_access` also takes the target's access rules, instead of keeping the live ones.
     """
 
     name: str
@@ -52,6 +53,7 @@ class RollbackRequest(ChangeOptions, frozen=True):
     reason: str = ""
     expected_to: int | None = None
     keep_routes: bool = False
+    restore_access: bool = False
 
 
 class DataRollbackRequest(ChangeOptions, frozen=True):
@@ -85,6 +87,7 @@ class SourceRollbackRequest(ChangeOptions, frozen=True):
     expected_release: str = ""
     keep_secrets: bool = False
     awaited_deploy: str = ""
+    restore_access: bool = False
 
 
 class RemovalRequest(ChangeOptions, frozen=True):

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from reconciler.errors import Conflict, Unprocessable
 from reconciler.executor.leader.admission.change_requests import DataRollbackRequest
+from reconciler.executor.leader.admission.rollback_access import with_kept_rules
 from reconciler.executor.leader.admission.rollbacks import (
     build_hold,
     format_hold_notice,
@@ -14,6 +15,11 @@ from reconciler.executor.leader.admission.rollbacks import (
 from reconciler.executor.leader.admission.stage_types import DeployIntent
 from reconciler.fsm.state import State
 from reconciler.plan.data_rollback import DataRollbackPlan, plan_data_rollback
+from reconciler.plan.kept_access_rules import (
+    advise_on_restoring,
+    format_restore_commands,
+    keep_access_rules,
+)
 from reconciler.plan.releases.running_deploys import can_cancel, describe_activity
 
 
@@ -67,11 +73,16 @@ def read_data_rollback(request: DataRollbackRequest, state: State) -> DeployInte
     source = state.services[name].owner
     is_held = source in state.sources
     notices = [format_hold_notice(state.sources[source], advises_revert=True)] if is_held else []
+    targets = [desired.spec for desired in plan.services]
+    kept = keep_access_rules(state, targets)
+    warnings = (*plan.warnings, *notices, *kept.warnings)
+    if commands := format_restore_commands(state, (s for s in targets if s.name in kept.specs)):
+        warnings += (advise_on_restoring(commands),)
     return DeployIntent(
         origin,
-        services=plan.services,
+        services=with_kept_rules(state, plan.services, kept),
         tasks=plan.tasks,
         hold=build_hold(state, source, origin, request.reason) if is_held else None,
-        warnings=(*plan.warnings, *notices),
+        warnings=warnings,
         data_rollback=plan.rollback,
     ).with_routine_warnings(notices)

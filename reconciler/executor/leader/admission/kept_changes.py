@@ -135,10 +135,10 @@ async def _is_unchanged(
 
 
 def _has_running_settings(spec: Workload, state: State) -> bool:
+    """Return True if a spec is the running one, with or without a rollback's kept access rules."""
     running = find_running_version(state, spec.name)
-    if running is None or running.spec is None:
-        return False
-    return is_same_declared_spec(normalize_spec(spec), normalize_spec(running.spec))
+    others = filter(None, (running.spec if running else None, state.live_spec(spec.name)))
+    return any(is_same_declared_spec(normalize_spec(spec), normalize_spec(item)) for item in others)
 
 
 def _is_rollback_past_rebuild(state: State, name: str, running: str, staged: str) -> bool:

@@ -1,5 +1,5 @@
-"""Advise `--keep-routes` if a plain rollback changes no container, removes a host, or changes who
-may connect to a raw port. Pure.
+"""Advise `--keep-routes` if a plain rollback changes no container, removes a host, or closes or
+limits a raw port. Pure.
 """
 
 from __future__ import annotations
@@ -10,18 +10,21 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Revision
 from reconciler.language.spec import ServiceSpec
 from reconciler.plan.kept_routes import MAX_LISTED_ROUTES
-from reconciler.plan.port_allow_lists import keep_allow_lists, map_allow_lists
+from reconciler.plan.port_allow_lists import map_allow_lists
 from reconciler.plan.releases.container_versions import has_same_containers
 from reconciler.plan.releases.hotfixes import join_with_limit
 from reconciler.plan.releases.rollback_targets import find_previous_revision
 
 
 def advise_on_kept_routes(
-    state: State, targets: Mapping[str, Revision], *, hold: bool
+    state: State, targets: Mapping[str, Revision], kept: Mapping[str, ServiceSpec], *, hold: bool
 ) -> Iterator[str]:
-    """Yield a warning for each service for which `--keep-routes` may be what the user wants."""
-    specs = map(state.spec_of_revision, targets.values())
-    remaining_hosts = {route.host for spec in specs for route in spec.routes}
+    """Yield a warning for each service for which `--keep-routes` may be what the user wants.
+
+    `kept` has the specs of the targets that keep live access rules.
+    """
+    specs = {name: kept.get(name) or state.spec_of_revision(r) for name, r in targets.items()}
+    remaining_hosts = {route.host for spec in specs.values() for route in spec.routes}
     for name, target in targets.items():
         live = state.live_revision(name)
         assert live is not None, "only a live service has a target"
@@ -31,14 +34,14 @@ def advise_on_kept_routes(
         hosts = {route.host for route in running.routes}
         if removed := sorted(hosts - remaining_hosts):
             effects.append(f"removes its routes for {join_with_limit(removed, MAX_LISTED_ROUTES)}")
-        earlier = state.spec_of_revision(target)
+        earlier = specs[name]
         limited = _list_newly_limited_ports(running, earlier)
         ports = join_with_limit([f"tcp port {port}" for port in limited], MAX_LISTED_ROUTES)
         if limited:
             effects.append(f"limits who can connect to {ports}")
-        differing = set(keep_allow_lists(earlier, running)) ^ set(earlier.listens)
-        if any(listen.port not in limited for listen in differing):
-            effects.append("does not keep the allow lists of its ports")
+        lists = map_allow_lists([earlier])
+        closed = [p for p, allow in map_allow_lists([running]).items() if allow and p not in lists]
+        effects += [f"closes tcp port {port}" for port in closed[:MAX_LISTED_ROUTES]]
         if not effects:
             continue
         default = find_previous_revision(state, state.services[name], keeps_routes=True)

@@ -93,6 +93,7 @@ class DeployIntent(msgspec.Struct, frozen=True):
     `error_if_unchanged`, a deploy that changes nothing fails. The plan adds to `hold.services`.
     `undone` are the deploys that a rollback goes back past. `rejected_containers` has an entry for
     each service whose rollback keeps its routes. Every stage may add to `warning_labels`.
+    `keeps_access` is set if a rollback keeps access rules that differ from those of its target.
     """
 
     origin: DeployTrigger
@@ -108,6 +109,7 @@ class DeployIntent(msgspec.Struct, frozen=True):
     data_rollback: DataRollback | None = None
     rejected_containers: Mapping[str, Sequence[RejectedContainers]] = {}
     warning_labels: tuple[WarningLabel, ...] = ()
+    keeps_access: bool = False
 
     def with_labels(self, labels: Iterable[WarningLabel]) -> DeployIntent:
         return msgspec.structs.replace(self, warning_labels=(*self.warning_labels, *labels))

@@ -10,10 +10,7 @@ import structlog
 from msgspec.structs import replace
 
 from reconciler.errors import MillError
-from reconciler.executor.leader.admission.deploy_commands import (
-    build_admitted_deploy,
-    build_store_spec_commands,
-)
+from reconciler.executor.leader.admission.deploy_commands import build_admitted_deploy
 from reconciler.executor.leader.admission.stage_types import DeployIntent, PlannedDeploy
 from reconciler.executor.leader.agent_connections import AgentPool
 from reconciler.executor.leader.alloc_status import (
@@ -34,6 +31,7 @@ from reconciler.plan.releases.roll_forwards import (
     list_pending_roll_forwards,
     list_rollbacks_that_allow_roll_forwards,
 )
+from reconciler.plan.spec_commands import build_store_spec_commands
 
 log = structlog.get_logger()
 

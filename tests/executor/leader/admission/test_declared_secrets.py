@@ -9,7 +9,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from reconciler.errors import Unavailable, Unprocessable
+from reconciler.errors import Conflict, Unavailable, Unprocessable
 from reconciler.executor.leader.admission.authorization import ManifestForbiddenError
 from reconciler.executor.leader.admission.deploy_commands import AdmittedDeploy
 from reconciler.executor.leader.container_start_request import image_pull_request_for
@@ -234,7 +234,9 @@ async def test_route_password_changes_and_rolls_back_without_a_restart(
         await shop.admit(text, FILES[FIRST])
     assert actions(await shop.push(text, new)) == {}
     assert current_value(harness) == "joe:new"
-    await shop.roll_back()
+    with pytest.raises(Conflict, match="would only remove or change access rules"):
+        await shop.roll_back()
+    await shop.roll_back(restore_access=True)
     assert current_value(harness) == "joe:old"
     with pytest.raises(Unprocessable, match="is held"):
         await shop.admit(text, new)

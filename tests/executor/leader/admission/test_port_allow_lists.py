@@ -1,4 +1,4 @@
-"""Plans show the allow list of a raw port, and a rollback warns if it changes that allow list."""
+"""Plans show the allow list of a raw port, and a rollback never widens that list."""
 
 from __future__ import annotations
 
@@ -9,10 +9,7 @@ from msgspec.structs import replace
 
 from reconciler.errors import Conflict, MillError
 from reconciler.executor.leader.admission.change_requests import RollbackRequest
-from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import FieldChange, ReleaseGates
-from reconciler.plan.rollback import list_warnings_of_revert
-from reconciler.plan.rollout_strategy import plan_deploy_revert
 from tests.executor.admission_harness import AdmissionHarness, service_manifest
 from tests.executor.leader.release_shop import ADA, Shop
 
@@ -105,25 +102,24 @@ async def test_plan_does_not_shorten_a_long_command_like_an_allow_list(
 
 
 @pytest.mark.parametrize(
-    ("earlier", "live", "warning"),
+    ("earlier", "live", "lists_after", "warning"),
     [
-        (listen(), listen(OFFICE), "removes {}, so everyone can connect to it"),
-        (listen(BRANCH), listen(OFFICE), f'changes {{}} from ["{OFFICE}"] to ["{BRANCH}"]'),
-        (listen(OFFICE), listen(), f'so all clients outside ["{OFFICE}"] lose access'),
-        ("", listen(OFFICE), "removes {}, and closes that port"),
+        (listen(), listen(OFFICE), {5432: (OFFICE,)}, f'db keeps allow ["{OFFICE}"] on tcp port'),
+        (listen(BRANCH), listen(OFFICE), {5432: (OFFICE,)}, f'version had ["{BRANCH}"]'),
+        (listen(OFFICE), listen(), {5432: (OFFICE,)}, "limits who can connect to tcp port 5432"),
+        ("", listen(OFFICE), {}, "closes tcp port 5432; to roll back only its containers, run"),
     ],
     ids=["removed", "changed", "added", "closed"],
 )
-async def test_rollback_warns_about_an_allow_list_change_and_keep_routes_prevents_it(
-    harness: AdmissionHarness, earlier: str, live: str, warning: str
+async def test_rollback_widens_no_allow_list_and_keep_routes_changes_none(
+    harness: AdmissionHarness, earlier: str, live: str, lists_after: dict, warning: str
 ) -> None:
     await harness.deploy(database(1, earlier))
     await harness.deploy(database(2, live))
     _, lists = get_running(harness)
     before = harness.cluster.state
-    warnings = await roll_back(harness)
-    assert warning.format("the allow list of tcp port 5432 of db") in warnings
-    assert "run instead: mill rollback db --keep-routes;" in warnings
+    assert warning in await roll_back(harness)
+    assert get_running(harness) == (1, lists_after)
     harness.cluster.state = before
     warnings = await roll_back(harness, keep_routes=True)
     assert get_running(harness) == (1, lists)
@@ -157,7 +153,7 @@ async def test_keep_routes_keeps_allow_lists_but_rolls_back_other_port_settings(
     ]
 
 
-async def test_rollback_warns_about_a_tcp_allow_list_even_if_a_udp_port_has_the_same_number(
+async def test_rollback_keeps_a_tcp_allow_list_even_if_a_udp_port_has_the_same_number(
     harness: AdmissionHarness,
 ) -> None:
     udp = 'listen "udp" { port = 5432 }\n'
@@ -165,8 +161,17 @@ async def test_rollback_warns_about_a_tcp_allow_list_even_if_a_udp_port_has_the_
     await shop.push(database(1, listen()) + database(1, udp, "names"))
     await shop.push(database(2, listen(OFFICE)) + database(2, udp, "names"))
     await shop.roll_back()
-    warnings = "\n".join(list(shop.state.deploys.values())[-1].warnings)
-    assert "removes the allow list of tcp port 5432 of db, so everyone" in warnings
+    assert get_running(harness) == (1, {5432: (OFFICE,)})
+    assert [item.allow for item in shop.state.live_spec("names").listens] == [()]
+
+
+async def test_rollback_keeps_the_allow_list_of_a_port_that_returns_to_its_old_number(
+    harness: AdmissionHarness,
+) -> None:
+    await harness.deploy(database(1, listen() + listen(port=25, extra="to = 25")))
+    await harness.deploy(database(2, listen(OFFICE, port=6543)))
+    assert f'db keeps allow ["{OFFICE}"] on tcp port 5432' in await roll_back(harness)
+    assert get_running(harness) == (1, {25: (), 5432: (OFFICE,)})
 
 
 async def test_keep_routes_does_not_reopen_the_old_number_of_a_port_with_an_allow_list(
@@ -188,53 +193,25 @@ async def test_keep_routes_with_an_allow_list_is_rejected_if_the_old_revision_ha
         await roll_back(harness, keep_routes=True)
 
 
-async def test_source_rollback_warns_about_a_removed_allow_list_and_advises_keep_routes(
-    harness: AdmissionHarness,
-) -> None:
-    shop = Shop(harness)
-    await shop.push(database(1, listen()))
-    await shop.push(database(2, listen(OFFICE)))
-    await shop.roll_back()
-    warnings = "\n".join(list(shop.state.deploys.values())[-1].warnings)
-    assert "removes the allow list of tcp port 5432 of db, so everyone" in warnings
-    assert "mill rollback db --keep-routes --hold" in warnings
-
-
-async def test_rollback_that_adds_an_allow_list_says_who_loses_access(
+async def test_rollback_that_adds_an_allow_list_says_how_to_leave_the_port_open(
     harness: AdmissionHarness,
 ) -> None:
     await harness.deploy(database(1, listen(OFFICE)))
     await harness.deploy(database(2, listen()))
     warnings = await roll_back(harness)
-    assert "adds an allow list to tcp port 5432 of db, so all clients outside" in warnings
-    assert "does not keep" not in warnings
+    assert get_running(harness) == (1, {5432: (OFFICE,)})
     assert "containers and leave tcp port 5432 open to everyone, run instead" in warnings
 
 
-async def test_rollback_warns_if_a_port_loses_its_allow_list_by_returning_to_another_service(
+async def test_port_keeps_its_allow_list_if_it_returns_to_another_service(
     harness: AdmissionHarness,
 ) -> None:
     shop = Shop(harness)
     await shop.push(database(1, listen()))
     await shop.push(database(1, "") + database(1, listen(OFFICE), "pooler"))
     await shop.roll_back()
-    warnings = "\n".join(list(shop.state.deploys.values())[-1].warnings)
-    assert "removes the allow list of tcp port 5432 of pooler, so everyone" in warnings
-
-
-async def test_automatic_rollback_warns_about_a_removed_allow_list(
-    harness: AdmissionHarness,
-) -> None:
-    shop = Shop(harness)
-    await shop.push(database(1, listen() + 'watch = "1m"'))
-    for watched in shop.state.deploys_in_post_deploy_watch():
-        harness.cluster.submit(c.EndDeployWatch(watched.id))
-    await shop.push(database(2, listen(OFFICE) + 'watch = "1m"'))
-    state = shop.state
-    (failed,) = state.deploys_in_post_deploy_watch()
-    changes = plan_deploy_revert(state, failed, state.allocations.keys())
-    warnings = "\n".join(list_warnings_of_revert(state, failed, changes))
-    assert "removes the allow list of tcp port 5432 of db, so everyone" in warnings
+    assert get_running(harness) == (1, {5432: (OFFICE,)})
+    assert "pooler" not in shop.state.services
 
 
 async def test_rollback_skips_a_rolled_back_version_that_was_redeployed_with_a_new_allow_list(

@@ -265,6 +265,7 @@ async def plan_source_rollback(
             to,
             ctx.build_deploy_trigger("rollback"),
             keep_secrets=call.keep_secrets,
+            restore_access=call.restore_access,
             strategy=STRATEGIES.get(call.strategy),
         ),
     )
@@ -281,6 +282,7 @@ async def plan_source_rollback(
         index=state.index,
         stale=responses.stale_read_response_field(ctx),
         target=build_release_row(target),
+        keeps_access=admitted.keeps_access or msgspec.UNSET,
         earlier_rollback=view.warnings[0] if state.sources[name].hold else msgspec.UNSET,
         live=build_release_row(live) if live else msgspec.UNSET,
         **msgspec.structs.asdict(replace(view, release=live.id if live else msgspec.UNSET)),
@@ -302,6 +304,7 @@ async def plan_service_rollback(
             also=call.also,
             hold=call.hold,
             keep_routes=call.keep_routes,
+            restore_access=call.restore_access,
             strategy=STRATEGIES.get(call.strategy),
         ),
     )
@@ -313,6 +316,7 @@ async def plan_service_rollback(
         stale=responses.stale_read_response_field(ctx),
         summary=admitted.start.origin.subject,
         revision=target.number,
+        keeps_access=admitted.keeps_access or msgspec.UNSET,
         **msgspec.structs.asdict(admitted.view),
     )
 

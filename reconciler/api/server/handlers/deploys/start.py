@@ -108,6 +108,7 @@ async def rollback_services(ctx: RequestContext, call: calls.RollbackServices) -
         reason=reason,
         expected_to=None if body.expected_to is UNSET else body.expected_to,
         keep_routes=bool(body.keep_routes),
+        restore_access=bool(body.restore_access),
     )
     return await _start_change(ctx, call, request)
 
@@ -130,6 +131,7 @@ async def rollback_source(ctx: RequestContext, call: calls.RollbackSource) -> Re
         expected_release=body.expected_release or "",
         awaited_deploy=body.awaited_deploy or "",
         keep_secrets=bool(body.keep_secrets),
+        restore_access=bool(body.restore_access),
         strategy=STRATEGIES.get(call.strategy),
     )
     return await _start_change(ctx, call, request)
