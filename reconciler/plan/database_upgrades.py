@@ -1,10 +1,10 @@
-"""Warn if a deploy starts another major version of a database on an existing volume."""
+"""Detect a deploy that starts another major version of a database on existing files."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Sequence
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import persistent_volumes
@@ -78,25 +78,67 @@ def _leading_numbers(tag: str) -> tuple[int, ...]:
     return tuple(int(number) for number in match.groups() if number) if match else ()
 
 
-def database_upgrade_warnings(diffs: Sequence[ServiceDiff], state: State) -> Iterator[str]:
-    """Yield a warning for each database that would start on data of another major version."""
+class MajorVersionChange(NamedTuple):
+    """A service that starts another version on the files in `storage`, such as `volume db`.
+
+    `is_return`: its version has run on those files before.
+    """
+
+    spec: ServiceSpec
+    storage: str
+    old: DatabaseVersion
+    new: DatabaseVersion
+    is_return: bool
+
+    @property
+    def is_refused(self) -> bool:
+        """True if the tags show a PostgreSQL server that cannot start on these files."""
+        is_client = not self.spec.port and bool(self.spec.command or self.spec.entrypoint)
+        return (
+            self.old.engine == self.new.engine == "PostgreSQL"
+            and _describe_change(self.old, self.new) == "changes"
+            and not (self.is_return or is_client)
+        )
+
+    def describe(self) -> str:
+        return (
+            f"{self.spec.name} {_describe_change(self.old, self.new)} its major version from "
+            f"{self.old.describe()} to {self.new.describe()} on the existing {self.storage}"
+        )
+
+
+def list_major_version_changes(
+    diffs: Sequence[ServiceDiff], state: State
+) -> Iterator[MajorVersionChange]:
+    """Yield each database that would, or may, start on data of another major version."""
     deployed = {diff.service for diff in diffs if diff.action != "unchanged"}
     for diff in diffs:
         new = parse_database_image(diff.spec.image) if diff.spec else None
         if new is None or diff.spec is None or diff.action == "unchanged":
             continue
-        for volume in _data_volume_names(diff.spec):
-            record = state.volumes.get(volume)
-            last = _find_last_database(state, volume, deployed) if record and record.node else None
-            if last is None or last.digest == diff.digest:
+        for storage in _list_data_storage(diff.spec):
+            record = state.volumes.get(storage.name)
+            if storage.kind == "volume" and not (record and record.node):
                 continue
-            if verb := _describe_change(last.version, new):
-                yield (
-                    f"{diff.service} {verb} its major version from {last.version.describe()} to "
-                    f"{new.describe()} on the existing volume {volume}: it may not start on that "
-                    "data, or convert it so that a rollback cannot read it. Back it up first, and "
-                    f"see {UPGRADE_GUIDE}"
-                )
+            users = sorted(_list_earlier_databases(state, storage, deployed))
+            if (
+                users
+                and users[-1].digest != diff.digest
+                and _describe_change(users[-1].version, new)
+            ):
+                is_return = any(user.version == new for user in users)
+                place = f"{storage.kind} {storage.name}"
+                yield MajorVersionChange(diff.spec, place, users[-1].version, new, is_return)
+
+
+def database_upgrade_warnings(diffs: Sequence[ServiceDiff], state: State) -> Iterator[str]:
+    """Yield a warning for each change of a major version that admission does not refuse."""
+    for change in list_major_version_changes(diffs, state):
+        if not change.is_refused:
+            yield (
+                f"{change.describe()}: it may not start on that data, or convert it so that a "
+                f"rollback cannot read it. Back it up first, and see {UPGRADE_GUIDE}"
+            )
 
 
 def _describe_change(old: DatabaseVersion, new: DatabaseVersion) -> str:
@@ -106,11 +148,23 @@ def _describe_change(old: DatabaseVersion, new: DatabaseVersion) -> str:
     return "" if old.major and old.major == new.major else "may change"
 
 
-def _data_volume_names(spec: ServiceSpec) -> list[str]:
-    """Return the volumes at a database's usual paths, or all writable ones if there is none."""
-    volumes = [volume for volume in persistent_volumes(spec) if not volume.read_only]
-    at_data_path = [volume for volume in volumes if _DATA_PATH_RE.search(volume.path)]
-    return [volume.name for volume in at_data_path or volumes]
+class _Storage(NamedTuple):
+    kind: Literal["volume", "folder"]
+    name: str
+
+
+def _list_data_storage(spec: ServiceSpec | None) -> list[_Storage]:
+    """Return the volumes and folders at a database's usual paths, or else all writable volumes."""
+    if spec is None:
+        return []
+    volumes = {
+        v.path: _Storage("volume", v.name) for v in persistent_volumes(spec) if not v.read_only
+    }
+    folders = {f.path: _Storage("folder", f.name) for f in spec.folders if not f.read_only}
+    at_data_path = [
+        item for path, item in (volumes | folders).items() if _DATA_PATH_RE.search(path)
+    ]
+    return at_data_path or list(volumes.values())
 
 
 class _VolumeUser(NamedTuple):
@@ -120,24 +174,19 @@ class _VolumeUser(NamedTuple):
     digest: str
 
 
-def _find_last_database(state: State, volume: str, deployed: set[str]) -> _VolumeUser | None:
-    """Return the database that last ran on a volume, also under another service's name.
+def _list_earlier_databases(
+    state: State, storage: _Storage, deployed: set[str]
+) -> Iterator[_VolumeUser]:
+    """Yield the databases that have run on a volume or folder, also under another service's name.
 
     Services that keep running beside the deploy are clients of a shared volume, and do not count.
     """
-    return max(
-        (
-            _VolumeUser(revision.at_ms, revision.number, version, revision.digest)
-            for service in state.services.values()
-            if service.name in deployed or not _has_volume(state.live_spec(service.name), volume)
-            for revision in service.revisions
-            if (spec := state.specs.get(revision.spec_hash))
-            and _has_volume(spec, volume)
-            and (version := parse_database_image(spec.image))
-        ),
-        default=None,
-    )
-
-
-def _has_volume(spec: ServiceSpec | None, volume: str) -> bool:
-    return spec is not None and volume in _data_volume_names(spec)
+    for service in state.services.values():
+        if service.name in deployed or storage not in _list_data_storage(
+            state.live_spec(service.name)
+        ):
+            for revision in service.revisions:
+                spec = state.specs.get(revision.spec_hash)
+                version = parse_database_image(spec.image) if spec else None
+                if version and storage in _list_data_storage(spec):
+                    yield _VolumeUser(revision.at_ms, revision.number, version, revision.digest)

@@ -13,6 +13,7 @@ from reconciler.fsm.state_records import persistent_volumes
 from reconciler.language.source_text_and_errors import quote_string
 from reconciler.language.spec import ServiceSpec, Volume, Workload
 from reconciler.language.value_formatting import format_size
+from reconciler.plan.database_upgrades import UPGRADE_GUIDE, list_major_version_changes
 from reconciler.plan.diff import ServiceDiff
 
 _CONCLUSIVE_SIGNS = 2
@@ -126,3 +127,17 @@ def _strip_suffixes(volume: str, spec: ServiceSpec) -> str:
     if spec.environment:
         volume = volume.removesuffix(f"-{spec.environment.name}")
     return volume.removesuffix(f"-{spec.project_name}")
+
+
+def find_postgres_upgrades(diffs: Sequence[ServiceDiff], state: State) -> Iterator[UnsafeChange]:
+    """Yield a change for each PostgreSQL that would get the files of another major version."""
+    for change in list_major_version_changes(diffs, state):
+        if change.is_refused:
+            old = state.live_spec(change.spec.name)
+            line = f"write: image = {quote_string(old.image)}" if old else "keep the old image"
+            yield UnsafeChange(
+                change.spec,
+                f"{change.describe()}, and cannot start on those files",
+                f"To upgrade, load a dump into a new volume, as in {UPGRADE_GUIDE}. Until then, "
+                + line,
+            )

@@ -13,6 +13,7 @@ from reconciler.plan.unprotected_volumes import (
     find_unprotected_volumes,
     same_disk_backup_warnings,
 )
+from reconciler.plan.unsafe_changes import find_postgres_upgrades
 from tests.language.manifests import read_texts
 from tests.plan.cluster import PlanningCluster, make_service
 
@@ -108,8 +109,11 @@ def database(image: str, name: str = "db", volume: str = "data") -> ServiceSpec:
 
 
 def upgrade_warnings(cluster: PlanningCluster, spec: ServiceSpec) -> list[str]:
-    warnings = cluster.plan(spec, prune=True).warnings
-    return [text for text in warnings if "docs/guides/database-upgrades.md" in text]
+    """Return the plan's warnings and refusals about a major version."""
+    plan = cluster.plan(spec, prune=True)
+    refusals = (change.describe() for change in find_postgres_upgrades(plan.diffs, cluster.state))
+    texts = (*plan.warnings, *refusals)
+    return [text for text in texts if "docs/guides/database-upgrades.md" in text]
 
 
 @pytest.mark.parametrize(

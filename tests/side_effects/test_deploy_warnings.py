@@ -93,7 +93,7 @@ def test_hotfix_names_what_it_bypasses_keeps_and_leaves_behind(world: World) -> 
     for text in ("gates", "replaces the scaling of worker", "app:1` now points", "not rebuilt"):
         assert text in warnings
     world.edit("shop/db.mill", "postgres:16", "postgres:17")
-    assert "major version" in list_warnings(world)
+    assert "major version" in list_warnings(world, "mill deploy --allow-unsafe db")
     world.edit("shop/db.mill", 'volume "data"', 'volume "fresh"')
     assert "volume data" in list_warnings(world, "mill deploy --allow-unsafe db")
 

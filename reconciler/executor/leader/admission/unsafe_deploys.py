@@ -19,7 +19,11 @@ from reconciler.language.misleading_settings import list_hidden_variables
 from reconciler.language.spec import Workload
 from reconciler.plan.releases.obstacle_effects import build_obstacle_rows
 from reconciler.plan.releases.obstacles import format_allow_unsafe, make_unsafe_obstacle
-from reconciler.plan.unsafe_changes import UnsafeChange, find_detached_volumes
+from reconciler.plan.unsafe_changes import (
+    UnsafeChange,
+    find_detached_volumes,
+    find_postgres_upgrades,
+)
 
 
 class UnsafeDeployError(Unprocessable):
@@ -39,6 +43,7 @@ async def review_unsafe_changes(
         return planned
     changes = [
         *find_detached_volumes(planned.plan.diffs, planned.state),
+        *find_postgres_upgrades(planned.plan.diffs, planned.state),
         *_find_hidden_variables(planned.intent),
     ]
     changes = [change for change in changes if change.workload.preview_alias is None]

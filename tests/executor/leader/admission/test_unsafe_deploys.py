@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import hashlib
 import re
 
 import pytest
 
 from reconciler.executor.leader.admission.unsafe_deploys import UnsafeDeployError
 from reconciler.executor.requests import DeployRequest
-from reconciler.fsm.state_records import DeployTrigger
+from reconciler.fsm import commands as c
+from reconciler.fsm.state_records import DeployTrigger, HostFolder
 from tests.executor.admission_harness import PINNED, AdmissionHarness, service_manifest
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -109,3 +111,64 @@ async def test_another_filled_volume_does_not_excuse_leaving_one(harness: Admiss
     other = service_manifest("thumbs", extra=files + logs)
     await harness.deploy(other + service_manifest(extra=volume("data") + logs))
     assert "volume data" in await expect_refusal(harness, service_manifest(extra=files + logs))
+
+
+PG_DATA = volume("data", "/var/lib/postgresql/data")
+
+
+def database(image: str, extra: str = PG_DATA, name: str = "db") -> str:
+    digest = hashlib.sha256(image.encode()).hexdigest()
+    return service_manifest(name, f"registry.example.com/{image}@sha256:{digest}", extra)
+
+
+async def test_new_major_version_of_postgres_on_its_old_files_is_refused(
+    harness: AdmissionHarness,
+) -> None:
+    await harness.deploy(database("postgres:15"))
+    assert "PostgreSQL 15 to PostgreSQL 18" in await expect_refusal(
+        harness, database("postgres:18", name="sql"), prune=True
+    )
+    refusal = await expect_refusal(harness, database("postgis:18-3.6"))
+    assert 'write: image = "registry.example.com/postgres:15@' in refusal
+
+    (warning,) = (
+        await harness.deploy(database("postgres:18"), allow_unsafe=("db",))
+    ).start.warnings
+    assert "PostgreSQL 15 to PostgreSQL 18" in warning
+    rollback = await harness.rollback("db", None, DeployTrigger(kind="rollback"))
+    for way_back in (rollback, await harness.admit(database("postgres:15"))):
+        assert "PostgreSQL 18 to PostgreSQL 15" in str(way_back.start.warnings)
+
+
+async def test_new_major_version_of_postgres_on_its_old_folder_is_refused(
+    harness: AdmissionHarness,
+) -> None:
+    harness.cluster.submit(
+        c.RegisterHostFolder(
+            HostFolder(name="pg", path="/srv/pg", nodes=("node-1",), workloads=("db",))
+        )
+    )
+    folder = 'folder "pg" { path = "/var/lib/postgresql/data" }'
+    await harness.deploy(database("postgres:15", folder), privileged=True)
+    refusal = await expect_refusal(harness, database("postgres:16", folder), privileged=True)
+    assert "the existing folder pg" in refusal
+
+
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (database("postgres:15.3"), database("postgres:15.4-alpine")),
+        (database("postgres:15"), database("postgres:latest")),
+        (database("mysql:8.4"), database("mysql:9.0")),
+        (database("postgres:15", ""), database("postgres:18", "")),
+        tuple(
+            database(image, volume("dumps") + 'command = ["dump"]').replace("port = 80", "")
+            for image in ("postgres:15", "postgres:18")
+        ),
+    ],
+)
+async def test_other_changes_of_a_database_image_are_not_refused(
+    harness: AdmissionHarness, old: str, new: str
+) -> None:
+    await harness.deploy(old)
+    assert [service.action for service in (await harness.admit(new)).view.services] == ["update"]
