@@ -2,14 +2,12 @@
 
 Some services answer an unknown path with their sign-in page and 200, so a mistake in a
 `forward_auth` URL opens the route to everyone. The probe imitates the check that
-`edge/envoy/forward_auth_script.py` sends. So it comes from Envoy's address, and not from the source
-address of health checks.
+`edge/envoy/forward_auth_script.py` sends.
 """
 
 from __future__ import annotations
 
 import asyncio
-import socket
 from collections.abc import Awaitable, Callable, Iterator
 from operator import attrgetter
 from typing import NamedTuple, assert_never
@@ -18,12 +16,12 @@ from urllib.parse import quote
 import h11
 
 from reconciler.errors import MillError
+from reconciler.executor.leader.deploy.container_requests import send_request
 from reconciler.fsm.deploy_ids import deploy_order
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Allocation, Deploy, WarningLabel
 from reconciler.language.forward_auth import check_style, check_url_path
 from reconciler.language.spec import ForwardAuthTarget, Route
-from reconciler.net.netns import create_socket_in_namespace
 from reconciler.plan.warning_labels import list_warning_labels
 
 ProbeForwardAuth = Callable[[State, Deploy], Awaitable[list[WarningLabel]]]
@@ -35,7 +33,6 @@ MAX_CONCURRENT_PROBES = 8
 MAX_WARNINGS = 20
 """Each warning is a log entry, and one mistake may affect every route of a cluster."""
 PROBE_PAGE = "mill-probe"
-READ_BYTES = 64 * 1024
 CLIENT_ADDRESS = "203.0.113.1"
 """A documentation address (RFC 5737), which no rule for an internal network exempts."""
 
@@ -167,7 +164,7 @@ async def _probe_route(netns_path: str, alloc: Allocation, guarded: _GuardedRout
     warning = ""
     for path in (guarded.route.path, f"{guarded.route.path.rstrip('/')}/{PROBE_PAGE}"):
         request = _build_check(guarded, quote(path, safe=_SAFE_PATH_CHARS))
-        status = await _send(netns_path, alloc, request)
+        status = await send_request(netns_path, alloc.address, alloc.port or 0, request)
         if status < 300:
             return _describe_status(guarded, request, status)
         warning = warning or _describe_status(guarded, request, status)
@@ -206,27 +203,6 @@ def _build_check(guarded: _GuardedRoute, path: str) -> h11.Request:
         "x-real-ip": CLIENT_ADDRESS,
     }
     return h11.Request(method="GET", target=url, headers=list(headers.items()))
-
-
-async def _send(netns_path: str, alloc: Allocation, request: h11.Request) -> int:
-    """Send a request to an allocation, and return the status of its response."""
-    loop = asyncio.get_running_loop()
-    connection = h11.Connection(h11.CLIENT)
-    with (
-        await asyncio.to_thread(
-            create_socket_in_namespace, netns_path, socket.AF_INET, socket.SOCK_STREAM
-        )
-        if netns_path
-        else socket.socket()
-    ) as sock:
-        sock.setblocking(False)
-        await loop.sock_connect(sock, (alloc.address, alloc.port))
-        await loop.sock_sendall(sock, connection.send(request) or b"")
-        # h11 raises an error if the connection ends before the response.
-        while not isinstance(event := connection.next_event(), h11.Response):
-            if event is h11.NEED_DATA:
-                connection.receive_data(await loop.sock_recv(sock, READ_BYTES))
-        return event.status_code
 
 
 def _describe_status(guarded: _GuardedRoute, request: h11.Request, status: int) -> str:
