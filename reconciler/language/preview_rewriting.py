@@ -243,6 +243,7 @@ class _PreviewSpecRewriter(SpecRewriter):
             per_node=False,
             watch_ms=0,
             watch_errors=0,
+            skips_watch=False,
             upgrade=UpgradeSpec(backup=()) if spec.upgrade else None,
         )
 

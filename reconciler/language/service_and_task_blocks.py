@@ -69,6 +69,7 @@ from reconciler.language.value_parsers import (
     read_container_paths,
     read_cpu_milli,
     read_duration_ms,
+    read_duration_ms_or_false,
     read_mount_paths,
     read_registry_auth_secret,
     read_string_list,
@@ -245,7 +246,7 @@ SERVICE_SCHEMA = BlockSchema(
         ),
         "watch": AttributeSchema(
             "watch_ms",
-            read_duration_ms,
+            read_duration_ms_or_false,
             '"1m"',
             lambda ms: value_formatting.format_duration(ms) if ms else "",
         ),
@@ -318,6 +319,7 @@ _MANIFEST_NAME_BY_FIELD = {
 }
 _MANIFEST_NAME_BY_FIELD |= {row.spec_field: name for name, row in SERVICE_SCHEMA.blocks.items()}
 _MANIFEST_NAME_BY_FIELD["needs_backup"] = "backup = false"
+_MANIFEST_NAME_BY_FIELD["skips_watch"] = "watch = false"
 _MANIFEST_NAME_BY_FIELD["UpgradeSpec"] = "upgrade"
 
 
@@ -332,6 +334,11 @@ def render_spec_fields(spec: ServiceSpec | TaskSpec) -> dict[str, str]:
         for name, attribute in schema.attributes.items()
         if name != "env_file"
     }
+    if isinstance(spec, ServiceSpec):
+        if spec.skips_watch:
+            rendered["watch"] = "false"
+        if spec.standby and not spec.requests_standby:
+            rendered["standby"] = ""
     for block in schema.blocks.values():
         rendered |= block.formatter(getattr(spec, block.spec_field))
     return rendered
@@ -359,6 +366,8 @@ def read_service_block(cursor: ManifestReadCursor, block: Block) -> ServiceSpec 
         "env": _merge_env(cursor, contents),
         **mounted,
         "cpu_origin": _cpu_origin(values),
+        "skips_watch": values.get("watch_ms") == 0,
+        "requests_standby": values.get("standby") is True,
         "routes": tuple(sorted(parsed_blocks_of_type(values, "routes", Route))),
         "listens": tuple(sorted(listens)),
     }
@@ -498,14 +507,6 @@ def _check_watch_errors(cursor: ManifestReadCursor, contents: BlockContents) -> 
     if not contents.has_attribute_or_block("watch_errors"):
         return
     start = contents.offsets["watch_errors"]
-    if not contents.has_attribute_or_block("watch"):
-        cursor.report_error(
-            DiagnosticError(
-                start,
-                "`watch_errors` needs `watch`",
-                'add watch = "5m", the time for which errors are counted',
-            )
-        )
     if not contents.has_attribute_or_block("route"):
         cursor.report_error(
             DiagnosticError(

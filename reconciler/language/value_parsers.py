@@ -482,6 +482,17 @@ def read_duration_ms(cursor: ManifestReadCursor, value: SyntaxValue) -> int:
     return total
 
 
+def read_duration_ms_or_false(cursor: ManifestReadCursor, value: SyntaxValue) -> int:
+    """Read a duration and return milliseconds, or read `false` and return 0."""
+    if isinstance(value, BoolLiteral) and value.value:
+        raise InvalidValueError(
+            value.start, "must be a duration or false", 'write a duration such as "5m"'
+        )
+    if isinstance(value, BoolLiteral) or _variable_value(cursor, value) == "false":
+        return 0
+    return read_duration_ms(cursor, value)
+
+
 def read_argv(cursor: ManifestReadCursor, value: SyntaxValue) -> tuple[str, ...]:
     """Read a command as a list of arguments."""
     return tuple(

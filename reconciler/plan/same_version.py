@@ -58,13 +58,15 @@ _Spec = TypeVar("_Spec", bound=Workload)
 
 def is_same_declared_spec(spec: Workload, other: Workload | None) -> bool:
     """Return True if two specs are equal apart from an added default seccomp profile, and a CPU
-    origin that only one of them records.
+    origin or a `standby = true` that only one of them records.
     """
     if other is None:
         return False
     if not (spec.cpu_origin and other.cpu_origin):
         spec = without_cpu_origin(spec)
         other = without_cpu_origin(other)
+    if isinstance(spec, ServiceSpec) and isinstance(other, ServiceSpec):
+        spec = replace(spec, requests_standby=other.requests_standby)
     return spec == other or _without_default_seccomp(spec) == _without_default_seccomp(other)
 
 
@@ -113,7 +115,9 @@ def normalize_spec(spec: Workload) -> Workload:
         stop_timeout_ms=0,
         watch_ms=0,
         watch_errors=0,
+        skips_watch=False,
         standby=True,
+        requests_standby=False,
         restored_probe_host=None,
         volumes=tuple(
             replace(volume, backup=None, needs_backup=True, size_bytes=0) for volume in spec.volumes

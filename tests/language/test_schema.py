@@ -93,6 +93,8 @@ def test_attribute_example_is_valid_and_appears_in_plan(kind: str, name: str) ->
                 "cpu_origin",
                 "project",
                 "restored_probe_host",
+                "skips_watch",
+                "requests_standby",
             },
         ),
         (TaskSpec, TASK_SCHEMA, {"name", "preview_alias", "environment", "cpu_origin", "project"}),

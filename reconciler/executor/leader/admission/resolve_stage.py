@@ -43,6 +43,7 @@ from reconciler.plan.diff import (
     with_default_seccomp_profile,
 )
 from reconciler.plan.releases.image_rebuilds import UNPATCHED_IMAGE, predates_rebuild
+from reconciler.plan.standby_choice import with_recordable_standby
 from reconciler.plan.tasks import DesiredTask
 from reconciler.plan.upgrades import find_kept_digests
 from reconciler.plan.volumes import data_hidden_by_new_volume_warnings, unpersisted_data_warnings
@@ -140,7 +141,7 @@ def _list_undone_rebuilds(
 def _with_defaults(spec: _Spec, selected: SelectedImages, state: State) -> _Spec:
     spec = with_earlier_context(spec, selected.earlier.get(spec.name))
     spec = with_default_seccomp_profile(spec, selected.digests[spec.name], state)
-    return with_cpu_origin(spec, state)
+    return with_cpu_origin(with_recordable_standby(spec, state), state)
 
 
 def _check_ingress(
