@@ -55,7 +55,10 @@ def count_rollbacks(deploys: int, seed: int) -> int:
             now_s += 1
             serve(version, now_s)
             query = ResponseCountsQuery(
-                new_allocs=(str(version),), old_allocs=(str(version - 1),), switch_age_s=age_s
+                new_allocs=(str(version),),
+                old_allocs=(str(version - 1),),
+                switch_age_s=age_s,
+                with_visitors=True,
             )
             reports = [node.report(query, now_s) for node in nodes]
             if exceeds_error_limit(

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import zlib
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from reconciler.versioned_structs import VersionedStruct, ignorable_by_older_nodes
 
@@ -16,6 +17,8 @@ errors in 200 requests have a probability of 0.004 %.
 MIN_CLIENTS = 2
 """The minimum number of clients that must see errors, so that one client cannot force a rollback.
 """
+MAX_VISITORS = 128
+"""The size of the sample from which the share of clients with errors is taken."""
 BASELINE_FACTOR = 2
 """The factor by which the new error rate must exceed the old one, so that an outage that began
 before the switch does not roll back its own fix.
@@ -46,6 +49,13 @@ class ResponseCounts(VersionedStruct, frozen=True, kw_only=True):
     """The errors for which the service closed the connection without a response."""
     has_hangs: bool = ignorable_by_older_nodes(False)
     """Some of the errors are requests that hung. Only the counts by allocation report this."""
+    visitors: dict[str, bool] = ignorable_by_older_nodes({})
+    """A sample of all client addresses, with True for those that got an error. Only the counts of
+    a new version have it."""
+
+    @property
+    def failed_clients(self) -> set[str]:
+        return {*self.clients, *(name for name, has_failed in self.visitors.items() if has_failed)}
 
 
 def merge_response_counts(parts: Iterable[ResponseCounts]) -> ResponseCounts:
@@ -56,6 +66,7 @@ def merge_response_counts(parts: Iterable[ResponseCounts]) -> ResponseCounts:
     has_other_errors = has_hangs = False
     clients: set[str] = set()
     paths: Counter[str] = Counter()
+    visitors: dict[str, bool] = {}
     for part in parts:
         requests += part.requests
         errors += part.errors
@@ -65,6 +76,8 @@ def merge_response_counts(parts: Iterable[ResponseCounts]) -> ResponseCounts:
         has_hangs |= part.has_hangs
         clients.update(part.clients)
         paths.update(dict(part.paths))
+        for name, has_failed in part.visitors.items():
+            visitors[name] = has_failed or visitors.get(name, False)
     return ResponseCounts(
         requests=requests,
         errors=errors,
@@ -74,6 +87,24 @@ def merge_response_counts(parts: Iterable[ResponseCounts]) -> ResponseCounts:
         has_other_errors=has_other_errors,
         dropped=dropped,
         has_hangs=has_hangs,
+        visitors={name: visitors[name] for name in _select_sample(visitors)},
+    )
+
+
+def _select_sample(addresses: Collection[str]) -> Collection[str]:
+    """Return at most MAX_VISITORS addresses. All nodes prefer the same ones, of any network."""
+    if len(addresses) <= MAX_VISITORS:
+        return addresses
+    return sorted(addresses, key=lambda address: zlib.crc32(address.encode()))[:MAX_VISITORS]
+
+
+def is_share_above_limit(counts: ResponseCounts, limit_percent: int) -> bool:
+    """Return whether the share of failed requests, and that of the clients that got them, both
+    exceed `limit_percent`. A crawler sends many requests from few addresses.
+    """
+    failed = counts.failed_clients
+    return 100 * counts.errors > limit_percent * counts.requests and (
+        100 * len(failed) > limit_percent * len(failed | counts.visitors.keys())
     )
 
 
@@ -81,8 +112,8 @@ def is_above_error_limit(counts: ResponseCounts, limit_percent: int) -> bool:
     """Return whether the error rate exceeds `limit_percent`, with enough errors and clients."""
     return (
         counts.errors >= MIN_ERRORS
-        and len(counts.clients) >= MIN_CLIENTS
-        and 100 * counts.errors > limit_percent * counts.requests
+        and len(counts.failed_clients) >= MIN_CLIENTS
+        and is_share_above_limit(counts, limit_percent)
     )
 
 

@@ -14,7 +14,7 @@ import re
 import string
 from array import array
 from collections import Counter, OrderedDict, deque
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from typing import NamedTuple
 from urllib.parse import quote
 
@@ -30,6 +30,7 @@ from reconciler.executor.agent.request_outcomes import (
 from reconciler.executor.rpc.peer_client import RpcMethod
 from reconciler.plan.error_rate_rollback import (
     ERROR_WINDOW_S,
+    MAX_VISITORS,
     MIN_CLIENTS,
     ResponseCounts,
     merge_response_counts,
@@ -37,7 +38,8 @@ from reconciler.plan.error_rate_rollback import (
 from reconciler.versioned_structs import VersionedStruct, ignorable_by_older_nodes
 
 MAX_ALLOCATIONS = 5_000
-"""Each takes 2 to 10 KB, and more with errors. The one without traffic for longest is dropped."""
+"""Each takes 2 to 10 KB, and more with errors or many clients. The one without traffic for longest
+is dropped."""
 MAX_SERVICES = 1_000
 RING_S = ERROR_WINDOW_S + 15
 """An old allocation still finishes requests after the switch. They must not erase its window."""
@@ -68,6 +70,8 @@ class ResponseCountsQuery(VersionedStruct, frozen=True, kw_only=True):
     """Also report each allocation that had a request in the last minute, or is a new one."""
     window_s: int = ignorable_by_older_nodes(ERROR_WINDOW_S)
     """A shorter period to count. Older nodes count the whole minute."""
+    with_visitors: bool = ignorable_by_older_nodes(False)
+    """Also report a sample of the new allocations' clients."""
 
 
 class ResponseCountsReport(VersionedStruct, frozen=True, kw_only=True):
@@ -100,6 +104,14 @@ class _StallGroup(NamedTuple):
     clients: tuple[str, ...] = ()
 
 
+class _Visitor(NamedTuple):
+    """When a client last sent a request and got an error, and its last stall."""
+
+    seen_s: int = 0
+    failed_s: int | None = None
+    stall: _StallKey | None = None
+
+
 class _AllocationResponses:
     """A ring buffer of one allocation's request and error counts per second.
 
@@ -115,6 +127,8 @@ class _AllocationResponses:
         self.last_request_s = 0
         self._last_other_error_s = -RING_S
         self._last_error_by_client: dict[str, int] = {}
+        self._visitors: dict[str, _Visitor] = {}
+        """The most recent clients, oldest first."""
         self._failed_paths: deque[tuple[int, str]] = deque(maxlen=PATH_SAMPLES)
         self.slowness: dict[str, int] = {}
         """By path pattern: how many more quick responses it needs to count as quick."""
@@ -144,6 +158,24 @@ class _AllocationResponses:
         self.slowness[pattern] = min(max(slowness, 0), MAX_SLOWNESS)
         if len(self.slowness) > MAX_PATH_PATTERNS:
             del self.slowness[next(iter(self.slowness))]
+
+    def add_visitor(
+        self, at_s: int, client: str, *, has_failed: bool, stall: _StallKey | None
+    ) -> None:
+        known = self._visitors.pop(client, _Visitor())
+        failed_s = at_s if has_failed else known.failed_s
+        self._visitors[client] = _Visitor(at_s, failed_s, stall or known.stall)
+        if len(self._visitors) > MAX_VISITORS:
+            del self._visitors[next(iter(self._visitors))]
+
+    def count_visitors(self, window: range, hangs: Container[_StallKey]) -> ResponseCounts:
+        """Return only the clients of a period. `hangs` are the stalls that count as errors."""
+        visitors = {
+            client: (item.failed_s is not None and item.failed_s in window) or item.stall in hangs
+            for client, item in self._visitors.items()
+            if item.seen_s in window
+        }
+        return ResponseCounts(visitors=visitors)
 
     def add_stall(self, key: _StallKey, client: str) -> None:
         size, clients = self.stalls.get(key, _StallGroup())
@@ -223,8 +255,11 @@ class RecentResponseCounter:
             responses.add_hang(at_s, entry)
         else:  # A hang says nothing about the path's usual speed.
             responses.record_speed(pattern, is_slow=is_slow)
-        if outcome in ("unanswered", "unfinished"):
-            responses.add_stall(_StallKey(at_s, pattern, outcome == "unfinished"), entry.visitor)
+        is_stall = outcome in ("unanswered", "unfinished")
+        stall = _StallKey(at_s, pattern, outcome == "unfinished") if is_stall else None
+        responses.add_visitor(at_s, entry.visitor, has_failed=outcome == "failed", stall=stall)
+        if stall:
+            responses.add_stall(stall, entry.visitor)
             return
         responses.add_request(at_s)
         if outcome == "failed":
@@ -253,12 +288,14 @@ class RecentResponseCounter:
             old_stalls and _is_silent(old_counts, old_stalls)
         )
         long_polls = {key.pattern for key in old_stalls}
-        hangs = (
-            _count_as_errors(key, group)
-            for key, group in stalls
+        hung = {
+            key
+            for key, _ in stalls
             if _was_quick(key.pattern, old)
             or (has_stopped_responding and key.pattern not in long_polls)
-        )
+        }
+        hangs = (_count_as_errors(key, group) for key, group in stalls if key in hung)
+        visitors = (r.count_visitors(window, hung) for r in new if query.with_visitors)
         # Some clients abandon a quick path in any version, so the baseline counts those too.
         old_hangs = (
             _count_as_errors(key, group)
@@ -267,7 +304,7 @@ class RecentResponseCounter:
             if _was_quick(key.pattern, old)
         )
         return ResponseCountsReport(
-            new=merge_response_counts((new_counts, *hangs)),
+            new=merge_response_counts((new_counts, *hangs, *visitors)),
             old=merge_response_counts((old_counts, *old_hangs)),
             by_alloc={
                 alloc: responses.count_with_hangs(window)

@@ -245,6 +245,7 @@ class DeployErrorRateMonitor:
                 and not 0 < alloc.ended_ms < baseline_start_ms
             ),
             switch_age_s=max(0, self._ledger.clock.wall_ms() - self._switch_ms) // 1000,
+            with_visitors=True,
         )
         names = sorted(nodes)
         reports = await asyncio.gather(

@@ -14,6 +14,7 @@ from reconciler.plan.error_rate_rollback import (
     describe_error_rate_rollback,
     exceeds_error_limit,
     is_above_error_limit,
+    merge_response_counts,
 )
 from tests.language.manifests import read_texts
 
@@ -43,8 +44,26 @@ def serve(
 
 
 def report(responses: RecentResponseCounter, age_s: int = 20) -> ResponseCountsReport:
-    query = ResponseCountsQuery(new_allocs=("new",), old_allocs=("old",), switch_age_s=age_s)
+    query = ResponseCountsQuery(
+        new_allocs=("new",), old_allocs=("old",), switch_age_s=age_s, with_visitors=True
+    )
     return responses.report(query, SWITCH_S + age_s)
+
+
+@pytest.mark.parametrize("visitors", [20, 1_000])
+@pytest.mark.parametrize(("victims", "reverted"), [("crawler", False), ("visitors", True)])
+def test_errors_count_only_if_enough_clients_get_them(
+    victims: str, visitors: int, reverted: bool
+) -> None:
+    nodes = [RecentResponseCounter(), RecentResponseCounter()]
+    for number in range(2_000):
+        for group, address in (("crawler", number // 2 % 2), ("visitors", number // 2 % visitors)):
+            status = 500 if group == victims else 200
+            entry = AccessLogEntry(alloc="new", status=status, visitor=f"{group}-{address}")
+            nodes[number % 2].record(SWITCH_S + 1, entry)
+    counts = merge_response_counts(report(node).new for node in nodes)
+    assert (counts.errors, counts.requests) == (2_000, 4_000)
+    assert is_above_error_limit(counts, 20) is reverted
 
 
 @pytest.mark.parametrize(
@@ -197,7 +216,7 @@ def test_reason_has_both_rates_and_printable_paths_without_queries() -> None:
 @pytest.mark.parametrize(
     ("body", "message"),
     [
-        ('watch_errors = 5; route "a" {}', "needs `watch`"),
+        ("watch = true", "must be a duration or false"),
         ('watch_errors = 5; watch = "1m"', "needs a `route`"),
         ('watch_errors = 100; watch = "1m"; route "a" {}', "from 1 to 99"),
     ],
