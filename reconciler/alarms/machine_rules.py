@@ -13,18 +13,28 @@ from reconciler.errors import reports_full_disk
 from reconciler.executor.rpc.messages import MachineFault
 from reconciler.fsm.apply_nodes import all_nodes_support_encryption
 from reconciler.fsm.events import ClusterEventData
-from reconciler.fsm.node_versions import node_mill_version
+from reconciler.fsm.node_versions import (
+    describe_too_old_version,
+    is_too_old,
+    list_supported_nodes,
+    node_mill_version,
+)
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Node
 from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.language.value_formatting import format_approximate_duration
 from reconciler.util.clock import format_rfc3339
 from reconciler.util.containment import contain
+from reconciler.version import VERSION
 
 CLOCK_SKEW_THRESHOLD_MS = 10_000
 """The clock skew that raises an alarm. A smaller difference may only be a delayed heartbeat."""
 JOIN_GRACE_MS = 120_000
 """How long the agent of a new node may take to start."""
+_UPGRADE_HINT = (
+    f"upgrade the node: run `systemctl stop mill` there, install mill {VERSION}, and run "
+    "`systemctl start mill`"
+)
 _SCOPES_BY_CHECK: dict[str, FaultScope] = {
     "tunnel": "traffic",
     "visitors": "",
@@ -174,9 +184,8 @@ def _host_check_alarm(name: str, fault: MachineFault) -> Alarm:
 def version_skew_warnings(state: State) -> Iterator[str]:
     """Yield a warning that lists the versions if the nodes run different versions of mill."""
     by_version: dict[tuple[int, str], list[str]] = {}
-    for name in sorted(state.nodes):
-        node = state.nodes[name]
-        by_version.setdefault((node.format, node_mill_version(node)), []).append(name)
+    for node in sorted(list_supported_nodes(state), key=lambda node: node.name):
+        by_version.setdefault((node.format, node_mill_version(node)), []).append(node.name)
     if len(by_version) > 1:
         summary = "; ".join(
             f"{version} on {', '.join(names)}" for (_, version), names in sorted(by_version.items())
@@ -195,7 +204,15 @@ def evaluate_node_alarms(
             node = state.nodes[name]
             if _is_joining(state, node, now_ms):
                 continue
-            if node.status == "down":
+            if node.status != "down" and is_too_old(node.format):
+                yield make_alarm(
+                    AlarmKind.NODE,
+                    name,
+                    "failed",
+                    f"{name} gets no work: it {describe_too_old_version(node.version)}",
+                    hint=_UPGRADE_HINT,
+                )
+            elif node.status == "down":
                 connection_error = (
                     observed.nodes[name].connection_error if name in observed.nodes else ""
                 )
@@ -259,7 +276,10 @@ def _node_down_alarm(
         "if it is permanently lost, remove it"
     )
     witnesses = list_nodes_that_reach(observed, name)
-    if node.shutdown_volumes is not None:
+    if is_too_old(node.format):
+        detail = f": it {describe_too_old_version(node.version)}"
+        hint = f"{_UPGRADE_HINT}; if it is permanently lost, remove it"
+    elif node.shutdown_volumes is not None:
         detail = ": it has not returned from a planned reboot or shutdown"
     elif witnesses:
         leader = observed.leader or "the leader"

@@ -20,13 +20,14 @@ from reconciler.api.token_formats import JoinToken, parse_join_token
 from reconciler.errors import Unavailable
 from reconciler.fsm import commands as c
 from reconciler.pki.certificates import create_key_and_csr
-from reconciler.versioned_structs import FORMAT
+from reconciler.versioned_structs import FORMAT, OLDEST_PEER_FORMAT, copy_shared_fields
 from tests.api.cluster import (
     TOKENS,
     WAIT_TIMEOUT_S,
     ApiTestCluster,
     complete_deploy,
     iter_events,
+    running_cluster,
     upgrade_node_format,
 )
 from tests.api.helpers import move_allocation
@@ -157,9 +158,7 @@ async def test_unencrypted_cluster_warns_once_all_nodes_are_upgraded(
     assert (
         await register_and_get_warnings("node-1", 1, FORMAT) == []
     )  # a single node has no traffic to other nodes
-    assert await register_and_get_warnings("node-2", 2, 1) == [
-        "the nodes run different versions of mill"
-    ]
+    assert await register_and_get_warnings("node-2", 2, 1) == ["node-2 gets no work"]
     assert await register_and_get_warnings("node-2", 2, FORMAT) == [unencrypted_warning]
     await api.post("/v1/encryption")
     assert await register_and_get_warnings("node-2", 2, FORMAT) == []
@@ -247,6 +246,14 @@ async def create_join_token(cluster: ApiTestCluster, **body: object) -> JoinToke
     return parse_join_token(response.json()["token"])
 
 
+def create_joining_client(
+    cluster: ApiTestCluster, node: int = 0, data_format: int = FORMAT
+) -> httpx.AsyncClient:
+    client = cluster.client(node, token=None)
+    client.headers.update({"mill-format": str(data_format), "mill-version": f"0.{data_format}.0"})
+    return client
+
+
 def make_join_body(
     token: JoinToken, csr: bytes, name: str = "m-1", ip: str = "10.0.0.1", **fields: object
 ) -> dict[str, object]:
@@ -269,7 +276,7 @@ async def test_machine_joins_through_any_node_and_gets_certificate_and_members(
     two_nodes: ApiTestCluster, node_index: int
 ) -> None:
     token = await create_join_token(two_nodes)
-    anonymous = two_nodes.client(node_index, token=None)
+    anonymous = create_joining_client(two_nodes, node_index)
     ca = await anonymous.get("/v1/join/ca")
     der = ssl.PEM_cert_to_DER_cert(ca.text)
     assert hashlib.sha256(der).hexdigest() == token.fingerprint
@@ -293,7 +300,7 @@ async def test_wrong_revoked_used_or_expired_join_token_is_rejected(
     two_nodes: ApiTestCluster, subtests: pytest.Subtests
 ) -> None:
     token = await create_join_token(two_nodes)
-    anonymous = two_nodes.client(1, token=None)
+    anonymous = create_joining_client(two_nodes, 1)
     _, csr = create_key_and_csr("m-1")
     _, other = create_key_and_csr("m-2")
 
@@ -335,7 +342,7 @@ async def test_limit_on_wrong_join_tokens_outlasts_the_leader(two_nodes: ApiTest
     token = await create_join_token(two_nodes)
     _, csr = create_key_and_csr("m-1")
     body = {**make_join_body(token, csr), "token": "outdated"}
-    anonymous = two_nodes.client(0, token=None)
+    anonymous = create_joining_client(two_nodes, 0)
     for _ in range(30):
         assert (await anonymous.post("/v1/join", json=body)).status_code == 401
     two_nodes.log.leader = "node-2"
@@ -346,7 +353,7 @@ async def test_limit_on_wrong_join_tokens_outlasts_the_leader(two_nodes: ApiTest
 async def test_repeated_wrong_join_tokens_are_429(two_nodes: ApiTestCluster) -> None:
     token = await create_join_token(two_nodes)
     _, csr = create_key_and_csr("m-1")
-    anonymous = two_nodes.client(1, token=None)
+    anonymous = create_joining_client(two_nodes, 1)
     statuses = [
         (
             await anonymous.post("/v1/join", json={**make_join_body(token, csr), "token": "guess"})
@@ -360,7 +367,7 @@ async def test_repeated_wrong_join_tokens_are_429(two_nodes: ApiTestCluster) -> 
 async def test_join_with_name_of_an_existing_node_is_409(two_nodes: ApiTestCluster) -> None:
     token = await create_join_token(two_nodes)
     _, csr = create_key_and_csr("node-1")
-    response = await two_nodes.client(token=None).post(
+    response = await create_joining_client(two_nodes).post(
         "/v1/join", json=make_join_body(token, csr, "node-1")
     )
     assert response.status_code == 409
@@ -409,3 +416,33 @@ async def test_drain_stream_closes_without_terminal_event_on_lost_leadership(
     ]
     assert len(frames) == 2
     assert not any(b"event: failed" in frame for frame in frames)
+
+
+async def test_join_from_below_the_floor_is_refused_even_beside_an_older_node() -> None:
+    async with running_cluster(format=OLDEST_PEER_FORMAT - 1) as cluster:
+        token = await create_join_token(cluster)
+        body = make_join_body(token, create_key_and_csr("m-1")[1])
+        for client, version in (
+            (create_joining_client(cluster, data_format=OLDEST_PEER_FORMAT - 1), "0.17.0"),
+            (cluster.client(token=None), "0.1.0"),
+        ):
+            response = await client.post("/v1/join", json=body)
+            assert response.status_code == 409
+            assert f"runs mill {version}, but 0.18.0 is the oldest" in response.json()["detail"]
+        at_floor = create_joining_client(cluster, data_format=OLDEST_PEER_FORMAT)
+        assert (await at_floor.post("/v1/join", json=body)).status_code == 200
+
+
+async def test_dead_node_below_the_floor_is_named_and_can_be_removed(
+    two_nodes: ApiTestCluster,
+) -> None:
+    ledger = two_nodes.nodes[0].ledger
+    fields = copy_shared_fields(ledger.state.nodes["node-2"], c.RegisterNode, "format", "version")
+    await ledger.propose_command(c.RegisterNode(format=5, version="0.5.0", **fields))
+    await ledger.propose_command(c.SetNodeStatus("node-2", "down"))
+    api = two_nodes.client()
+    [warning] = (await api.get("/v1/status")).json()["warnings"]
+    assert warning.startswith("node-2 is down")
+    assert "it runs mill 0.5.0, but 0.18.0 is the oldest version" in warning
+    assert (await api.delete("/v1/nodes/node-2")).status_code == 200
+    assert list(ledger.state.nodes) == ["node-1"]

@@ -79,10 +79,9 @@ async def test_forwarding_needs_the_exec_permission_and_is_recorded() -> None:
 
 
 @pytest.mark.slow
-async def test_older_node_and_busy_local_port_are_reported_at_the_start() -> None:
-    async with running_cluster(2, format=5) as cluster:
+async def test_busy_local_port_is_reported_at_the_start() -> None:
+    async with running_cluster(2) as cluster:
         await complete_deploy(cluster, "service web")
-        assert "upgrade first: node-1" in await run_until_failure(cluster, "web", "0:5432")
         with socket.create_server(("127.0.0.1", 0)) as busy:
             errors = await run_until_failure(cluster, "web", f"{busy.getsockname()[1]}:5432")
         assert "the port is in use" in errors

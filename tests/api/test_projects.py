@@ -170,20 +170,3 @@ async def test_removed_service_is_listed_in_the_project_that_its_name_ends_with(
     is_listed = make_leftover_filter(admission_cluster.cluster.nodes[0].state, "photos")
     names = ("web-photos", "gone-photos", "gone-my-photos", "blog-photos", "gone")
     assert list(filter(is_listed, names)) == ["web-photos", "gone-photos"]
-
-
-async def test_older_nodes_get_takeover_warnings_but_no_projects(
-    admission_cluster: AdmissionCluster,
-) -> None:
-    await upgrade_node_format(admission_cluster.cluster.nodes[0].ledger, 7)
-    stack = 'service "db" {{ image = "r.test/db:1" }}\nservice "{}" {{ image = "r.test/a:1" }}'
-    assert (await admission_cluster.deploy(stack.format("photos"))).status_code == 202
-    plan = await admission_cluster.api.post(
-        "/v1/plan", content=stack.format("wiki"), headers=TEXT_HEADERS
-    )
-    assert "(db, photos)" in plan.json()["takeovers"][0]
-    assert (await admission_cluster.deploy(stack.format("wiki"))).status_code == 202
-    assert admission_cluster.cluster.nodes[0].state.stacks == ()
-    refused = await admission_cluster.deploy('project = "a"\n' + stack.format("a"))
-    token = await admission_cluster.api.post("/v1/tokens", json={"role": "deploy", "project": "a"})
-    assert (refused.status_code, token.status_code) == (409, 409)

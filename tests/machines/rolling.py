@@ -1,7 +1,7 @@
 """Upgrade a cluster node by node while it is under load.
 
 `make soak` runs this with three machines, up and back down: `python -m tests.machines.rolling`.
-An optional argument names the commit or tag to start from; the default is the first release.
+An optional argument names the commit or tag to start from; the default is the oldest peer.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ import pytest
 from reconciler.executor.agent.logfile import read_last_lines
 from tests.machines.callers import assert_no_write_lost, background_clients
 from tests.machines.cluster import ROOT, LabCluster, create_demo_registry, lab_cluster
-from tests.upgrade.versions import FIRST_RELEASE_COMMIT, create_next_version, extract_release
+from tests.upgrade.versions import OLDEST_PEER_COMMIT, create_next_version, extract_release
 
 MANIFEST = """
 service "web" {
@@ -59,7 +59,6 @@ service "built" {
 """
 EXPECTED_WARNINGS = (
     "the nodes run different versions of mill",
-    "what containers of different nodes send each other is not encrypted",  # before 0.6.0
     "container traffic between nodes is not encrypted",
     "source held is held after a rollback",
     "the images of built exist only in this cluster",
@@ -177,7 +176,7 @@ def under_load(machines: LabCluster, count: int) -> Iterator[dict[str, dict[str,
 
 
 def deploy_concurrently(machines: LabCluster, number: int, round_: int) -> None:
-    """Deploy new versions of two manifests at once. A leader of the first release rejects one."""
+    """Deploy new versions of two manifests at once."""
     other = machines.directory / "other.mill"
     turn = f'ROUND = "{round_}"'
     other.write_text(OTHER_MANIFEST.replace("REG", machines.registry).replace('ROUND = "0"', turn))
@@ -186,10 +185,7 @@ def deploy_concurrently(machines: LabCluster, number: int, round_: int) -> None:
         first = machines.deploy(number, MANIFEST.replace('ROUND = "0"', turn))
     results = [first, concurrent.result()]
     codes = sorted(result.returncode for result in results)
-    older = any(tree.name.startswith(FIRST_RELEASE_COMMIT) for tree in machines.trees.values())
-    assert codes == [0, 0] or (older and codes == [0, 6]), [
-        result.stdout + result.stderr for result in results
-    ]
+    assert codes == [0, 0], [result.stdout + result.stderr for result in results]
     print(f"  two deploys at once ended with {codes}", flush=True)
 
 
@@ -232,9 +228,7 @@ class PausedSources:
         return commit_directory(directory, round_)
 
     def pause(self) -> None:
-        """Add and pause the sources, unless the release is too old to hold one."""
-        if self.machines.run_mill(1, "git", "rollback", "--help").returncode:
-            return
+        """Add and pause the sources."""
         for name in ("suspended", "held"):
             self.live[name] = self.push(name, 0)
             url = f"file://{self.machines.directory}/source-{name}"
@@ -267,8 +261,8 @@ def main() -> None:
     parser.add_argument(
         "release",
         nargs="?",
-        default=FIRST_RELEASE_COMMIT,
-        help="the commit or tag to start from (default: %(default)s, the first release)",
+        default=OLDEST_PEER_COMMIT,
+        help="the commit or tag to start from (default: %(default)s, the oldest supported peer)",
     )
     release = parser.parse_args().release
     with tempfile.TemporaryDirectory() as name:

@@ -41,10 +41,8 @@ from tests.machines.cluster import (
 from tests.machines.cluster_load import ClusterLoad, IngressRequest
 from tests.machines.rolling import upgrade_node, upgrade_order
 from tests.support.wait import raise_priority
-from tests.upgrade.versions import extract_release
+from tests.upgrade.versions import OLDEST_PEER_COMMIT, extract_release
 
-OLD_RELEASE = "9c617372"  # 0.9.0
-"""Twenty idle nodes of 0.5.0 overload two slow cores, so that the last ones cannot join."""
 MANIFEST = """
 service "web" {{
   image = "REG/web:v1"
@@ -385,7 +383,7 @@ def _parse_arguments() -> argparse.Namespace:
     parser.add_argument("--only", choices=("operation", "upgrade"), help="the part to run")
     parser.add_argument(
         "--release",
-        default=OLD_RELEASE,
+        default=OLDEST_PEER_COMMIT,
         help="the commit or tag to upgrade from (default: %(default)s)",
     )
     parser.add_argument("--logs", type=Path, help="a directory that receives the agents' logs")

@@ -123,7 +123,7 @@ def test_every_name_has_mills_prefix(lab_network: LabNetwork, tmp_path: Path) ->
     ["922c2356", pytest.param("edd86a29", marks=pytest.mark.soak)],
     ids=["0.13.0", "0.12.0"],
 )
-def test_upgrade_and_downgrade_keep_connections_and_leave_no_rule_of_the_other_version(
+def test_upgrade_keeps_connections_and_leaves_no_rule_of_the_old_version(
     lab_network: LabNetwork, tmp_path: Path, commit: str
 ) -> None:
     old = extract_release(tmp_path, commit)
@@ -145,7 +145,6 @@ def test_upgrade_and_downgrade_keep_connections_and_leave_no_rule_of_the_other_v
     lab_network.set_up_nodes(2)
     lab_network.set_peers(2, 1)
     start_agent(old, API)
-    old_chains = list_chains_with_rules(*namespaces)
     web, api = lab_network.create_container(1), lab_network.create_container(2)
     other = lab_network.create_container(1, "other", OTHER)
     with (
@@ -154,16 +153,13 @@ def test_upgrade_and_downgrade_keep_connections_and_leave_no_rule_of_the_other_v
         closing(bind_socket(other, OTHER, port=80)),
         closing(bind_socket(api, API, port=80)),
     ):
-        for tree, backend in ((ROOT, API), (old, OTHER), (ROOT, API)):
-            first_rules = start_agent(tree, backend, tmp_path if tree == ROOT else Path())
+        for backend in (API, OTHER):
+            first_rules = start_agent(ROOT, backend, tmp_path)
             assert to_service(b"open") == to_outside(b"open") == b"open"
             assert connect_from(web, VIP, 80)
             assert connect_from(web, OTHER, 80) == (backend == OTHER)
-            if tree == ROOT:
-                assert lab_network.hosts[2] in first_rules, "the peer's packets were dropped"
-                assert all(map(NAME_RE.fullmatch, list_names(*namespaces)))
-            else:
-                assert list_chains_with_rules(*namespaces) == old_chains
+            assert lab_network.hosts[2] in first_rules, "the peer's packets were dropped"
+            assert all(map(NAME_RE.fullmatch, list_names(*namespaces)))
 
 
 @pytest.mark.slow

@@ -18,8 +18,8 @@ from tests.releases.ordinary_stack import Fault, running_stack
 from tests.releases.retry_world import NODES, STEP_FAILURE, RetryWorld
 from tests.releases.retry_world import world as world  # noqa: PLC0414
 from tests.upgrade.versions import (
+    LAST_RELEASE_COMMIT,
     ROOT,
-    WAY_BACK_COMMITS,
     WAY_BACK_FORMAT,
     env_for_version,
     extract_release,
@@ -192,7 +192,7 @@ def test_used_up_quota_moves_a_build_only_at_its_next_attempt(world: RetryWorld)
 
 
 @soak
-def test_release_0_14_computes_the_same_state_after_retries(
+def test_previous_release_computes_the_same_state_after_retries(
     world: RetryWorld, tmp_path: Path
 ) -> None:
     world.fail_builds()
@@ -207,7 +207,7 @@ def test_release_0_14_computes_the_same_state_after_retries(
     output = subprocess.check_output(
         [sys.executable, ROOT / "tests/upgrade/go_back.py"],
         input=msgspec.msgpack.encode((log.entries, snapshot)),
-        env=env_for_version(extract_release(tmp_path, WAY_BACK_COMMITS["0.14.0"])),
+        env=env_for_version(extract_release(tmp_path, LAST_RELEASE_COMMIT)),
     )
     first, second = json.loads(output)
     assert first == second

@@ -26,7 +26,6 @@ from tests.side_effects.world import REPOSITORY, World
 from tests.upgrade.versions import (
     LAST_RELEASE_COMMIT,
     ROOT,
-    WAY_BACK_COMMITS,
     WAY_BACK_FORMAT,
     env_for_version,
     extract_release,
@@ -227,18 +226,11 @@ def test_quick_merges_need_no_new_format(world: World) -> None:
     "work",
     [do_ordinary_work, merge_quickly, work_beside_a_suspect, cancel_a_commit, return_a_service],
 )
-@pytest.mark.parametrize(
-    "version",
-    [
-        pytest.param(version, marks=() if commit == LAST_RELEASE_COMMIT else pytest.mark.soak)
-        for version, commit in WAY_BACK_COMMITS.items()
-    ],
-)
-def test_earlier_release_computes_the_same_state(
-    world: World, tmp_path: Path, version: str, work: Callable[[World], State]
+def test_previous_release_computes_the_same_state(
+    world: World, tmp_path: Path, work: Callable[[World], State]
 ) -> None:
     state = work(world)
-    assert replay_in_release(tmp_path, WAY_BACK_COMMITS[version], world.cluster, state) == []
+    assert replay_in_release(tmp_path, LAST_RELEASE_COMMIT, world.cluster, state) == []
 
 
 def test_release_of_an_earlier_commit_keeps_the_way_back(tmp_path: Path) -> None:

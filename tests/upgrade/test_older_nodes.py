@@ -19,10 +19,10 @@ import pytest
 
 from reconciler.executor.rpc import messages
 from reconciler.fsm import codec
-from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
 from reconciler.language.spec import ServiceSpec, encode_canonical_spec
 from reconciler.versioned_structs import (
+    OLDEST_PEER_FORMAT,
     VersionedStruct,
     added_in_format,
     min_data_format_version_for,
@@ -30,10 +30,11 @@ from reconciler.versioned_structs import (
 from tests.fsm.golden_entries import GOLDEN_DIR, GOLDEN_ENTRY_FILES, RENAMED_COMMANDS
 from tests.fsm.machine import make_cluster, make_service
 from tests.upgrade import shapes
+from tests.upgrade.helpers import RELEASES
 
 pytestmark = pytest.mark.stored_data
 RECORDINGS_DIR = Path(__file__).parent
-RELEASES = sorted(file.parent.name for file in RECORDINGS_DIR.glob("*/shapes.json"))
+PEER_RELEASES = [name for name, number in RELEASES.items() if number >= OLDEST_PEER_FORMAT]
 
 
 class ReleaseDecoder:
@@ -94,22 +95,25 @@ class ReleaseDecoder:
             kw_only=True,
             forbid_unknown_fields=config.forbid_unknown_fields,
             array_like=config.array_like,
+            rename={field.name: field.encode_name for field in msgspec.structs.fields(kind)},
         )
         self._struct_cache[kind] = struct
         return struct
 
 
-@pytest.fixture(params=RELEASES)
+@pytest.fixture(params=PEER_RELEASES)
 def release_decoder(request: pytest.FixtureRequest) -> ReleaseDecoder:
     return ReleaseDecoder(request.param)
 
 
-def test_older_node_decodes_every_format_1_command(release_decoder: ReleaseDecoder) -> None:
+def test_older_node_decodes_every_command_of_the_oldest_format(
+    release_decoder: ReleaseDecoder,
+) -> None:
     for file in GOLDEN_ENTRY_FILES:
         for line in (GOLDEN_DIR / file).read_text().splitlines():
             name, data = line.split()
             entry = codec.decode_log_entry(bytes.fromhex(data))
-            if min_data_format_version_for(entry.command).format == 1:
+            if min_data_format_version_for(entry.command).format <= OLDEST_PEER_FORMAT:
                 decoded = release_decoder.decode(codec.encode_log_entry(entry)[1:], codec.LogEntry)
                 assert type(decoded.command).__name__ == RENAMED_COMMANDS.get(name, name)
 
@@ -117,18 +121,6 @@ def test_older_node_decodes_every_format_1_command(release_decoder: ReleaseDecod
 def test_older_node_decodes_snapshot(release_decoder: ReleaseDecoder) -> None:
     machine = make_cluster()
     machine.deploy(make_service("web", replicas=2), make_service("api"))
-    machine.submit(
-        c.RegisterNode(
-            name="node-1",
-            number=1,
-            api="a",
-            agent="b",
-            cpu_milli=1,
-            memory_bytes=1,
-            format=2,
-            version="0.2.0",
-        )
-    )
     decoded = release_decoder.decode(codec.encode_state_snapshot(machine.state)[1:], State)
     assert sorted(decoded.services) == ["api", "web"]
     assert decoded.specs.keys() == machine.state.specs.keys()

@@ -13,25 +13,17 @@ from pathlib import Path
 
 import pytest
 
+from reconciler.versioned_structs import OLDEST_PEER_FORMAT
+
 ROOT = Path(__file__).resolve().parents[2]
 FIRST_RELEASE_COMMIT = "4bf61da"
-"""The first version that users ran. Upgrading from it must work without downtime."""
+"""The first version that users ran. Its clusters upgrade by stopping all agents."""
+OLDEST_PEER_COMMIT = "5b6f5b80"
+"""The release with `OLDEST_PEER_FORMAT`. Upgrading from it must work without downtime."""
 LAST_RELEASE_COMMIT = "1866394f"
-"""The version from which most users upgrade. Change it whenever a release is recorded."""
-WAY_BACK_COMMITS = {
-    "0.12.0": "edd86a29",
-    "0.13.0": "922c2356",
-    "0.14.0": "2138bcd3",
-    "0.15.0": "5335efaf",
-    "0.16.0": "66c5abdf",
-    "0.17.0": "23fbef96",
-    "0.18.0": "5b6f5b80",
-    "0.19.0": "69ee0183",
-    "0.20.0": "8c5acf22",
-    "0.21.0": "1866394f",
-}
-"""The releases to which a cluster can go back, unless it has used one of their missing features."""
-WAY_BACK_FORMAT = 12
+"""The only release to which a cluster can go back. Change it whenever a release is recorded."""
+WAY_BACK_FORMAT = OLDEST_PEER_FORMAT
+"""The highest format that ordinary work may need, because it goes on during a rolling upgrade."""
 needs_first_release_node = pytest.mark.skipif(
     sys.version_info >= (3, 13),
     reason="the DNS process of release 0.1.0 does not start on Python 3.13 or newer",

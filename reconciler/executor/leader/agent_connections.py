@@ -46,6 +46,7 @@ from reconciler.executor.rpc.messages import (
 )
 from reconciler.executor.rpc.node_lag import NodeLag
 from reconciler.fsm.apply_volumes import spec_of_container
+from reconciler.fsm.node_versions import is_too_old
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import ENDED_STATUSES
 from reconciler.language.spec import Workload
@@ -105,6 +106,7 @@ class AgentConnection(msgspec.Struct):
     `heartbeat`: the latest heartbeat.
     `edge_index`: the highest edge index in any heartbeat.
     `is_ingress_stale`: its routes have been outdated for STALE_INGRESS_S.
+    `is_rejected`: its stream is open, but its version is too old for it to count as connected.
     `is_expected`: the first connection attempt has not failed, and began less than
     FIRST_CONNECTION_GRACE_S ago.
     """
@@ -114,6 +116,7 @@ class AgentConnection(msgspec.Struct):
     clock: Clock
     wake: Callable[[], None]
     connected: bool = False
+    is_rejected: bool = False
     is_expected: bool = False
     has_reported: bool = False
     last_seen_ms: int = 0
@@ -207,8 +210,20 @@ class AgentConnection(msgspec.Struct):
             self.send(request)
         return self._requested_pulls[key]
 
+    def reject(self, inventory: NodeInventory) -> None:
+        """Store the version of an agent that is too old. Its report does not count as a sign of
+        life, so its node is marked as down.
+        """
+        self.format = inventory.format
+        self.version = inventory.version
+        self.is_rejected = True
+        self.is_expected = False
+        self.connection_error = ""
+        self.wake()
+
     def reset_session(self) -> None:
         """Discard the queued requests and the record of sent ones, for a new stream."""
+        self.is_rejected = False
         self.requests = asyncio.Queue(MAX_QUEUED_REQUESTS)
         self._sent_starts.clear()
         for pull in self._requested_pulls.values():
@@ -636,12 +651,19 @@ class AgentPool:
             response_deserializer=decode_report,
         )(wait_for_ready=False)
         await call.write(SessionHello(term, self._local_node))
-        sender = asyncio.create_task(_send_requests(call, agent.requests, self._is_leader))
-        # A session cannot work without its sender. End it; the next one starts from a fresh
-        # inventory.
-        sender.add_done_callback(lambda _: call.cancel())
+        sender = None
         try:
             async for report in call:
+                if isinstance(report, NodeInventory) and is_too_old(report.format):
+                    agent.reject(report)
+                if agent.is_rejected:
+                    continue  # its upgrade ends the stream
+                if sender is None:  # the first report has shown the agent's version
+                    sending = _send_requests(call, agent.requests, self._is_leader)
+                    sender = asyncio.create_task(sending)
+                    # A session cannot work without its sender. End it; the next one starts from a
+                    # fresh inventory.
+                    sender.add_done_callback(lambda _: call.cancel())
                 self._record_work_result(agent, report)
                 self.wake_alloc_watchers(agent.handle_report(report))
                 if isinstance(report, Heartbeat):
@@ -651,7 +673,8 @@ class AgentPool:
                 elif isinstance(report, StartPermitQuery):
                     self._answer_permit_query(agent, report, term)
         finally:
-            sender.cancel()
+            if sender is not None:
+                sender.cancel()
             call.cancel()
 
     def _answer_permit_query(

@@ -49,6 +49,7 @@ from reconciler.fsm.apply_allocations import (
 )
 from reconciler.fsm.apply_volumes import find_draining_node_to_return_to
 from reconciler.fsm.images import is_image_awaiting_restore
+from reconciler.fsm.node_versions import describe_too_old_version
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
     ENDED_STATUSES,
@@ -227,8 +228,11 @@ class AllocHealingController(msgspec.Struct):
                 if agent is None:
                     continue
                 unresponsive_s = now - agent.seen_at
+                version_fault = (
+                    f"it {describe_too_old_version(agent.version)}" if agent.is_rejected else ""
+                )
                 if node.status != "down" and unresponsive_s > timeout_s:
-                    reason = f"no heartbeat for {unresponsive_s:.0f} s"
+                    reason = version_fault or f"no heartbeat for {unresponsive_s:.0f} s"
                     await self.ledger.propose_command(
                         build_down_command(self.ledger.state, self.agents, node.name, reason)
                     )
@@ -241,6 +245,11 @@ class AllocHealingController(msgspec.Struct):
                 elif agent.connected:
                     error = agent.heartbeat.runtime_error or self._describe_lag(agent)
                     await self._record_runtime_fault(node, error, now)
+                elif version_fault and not node.fault:
+                    # It cannot be marked as down before the lease of its singletons has expired.
+                    await self.ledger.propose_command(
+                        c.SetNodeStatus(node.name, "ready", version_fault, version_fault)
+                    )
 
     def _describe_lag(self, agent: AgentConnection) -> str:
         """Return why a node lags too much for new containers, or "".
@@ -264,7 +273,7 @@ class AllocHealingController(msgspec.Struct):
             not error or now - self._fault_since.setdefault(node.name, now) > RUNTIME_FAULT_GRACE_S
         ):
             reason = error[:MAX_FAULT_CHARS] or "it can start containers again"
-            with contextlib.suppress(MillError):  # older nodes do not support this entry
+            with contextlib.suppress(MillError):  # the next pass tries again
                 await self.ledger.propose_command(
                     c.SetNodeStatus(node.name, "ready", reason, error[:MAX_FAULT_CHARS])
                 )

@@ -376,7 +376,7 @@ class DriftCorrectionRecorder(msgspec.Struct):
                     await self.ledger.propose_command(
                         RecordDrift(drift.container, node, drift.what)
                     )
-                except MillError as error:  # for example, an older node cannot read this command
+                except MillError as error:
                     log.info("drift_not_told", node=node, reason=error.what)
 
     def _unrecorded_drift(self, since_ms: int) -> list[tuple[str, DriftCorrectionReport]]:
@@ -389,8 +389,6 @@ class DriftCorrectionRecorder(msgspec.Struct):
 
 
 # The leader records the mill version that each agent reports.
-#
-# An agent of the first release reports none, including one that was downgraded to it.
 
 
 class NodeVersionRecorder(msgspec.Struct, frozen=True):
@@ -424,12 +422,12 @@ class NodeVersionRecorder(msgspec.Struct, frozen=True):
         )
 
     def _list_changed_agents(self) -> list[AgentConnection]:
-        """Return the connected agents whose version differs from their node's record."""
+        """Return the agents whose reported version differs from their node's record."""
         nodes = self.ledger.state.nodes
         return [
             agent
             for agent in self.agents.all_connections()
-            if agent.connected
+            if (agent.connected or agent.is_rejected)
             and (node := nodes.get(agent.node)) is not None
             and (node.format, node.version) != (agent.format, agent.version)
         ]

@@ -33,6 +33,8 @@ async def test_node_versions_track_rolling_upgrade_and_downgrade() -> None:
                 log="a:3",
                 cpu_milli=1000,
                 memory_bytes=1 << 30,
+                format=18,
+                version="0.18.0",
             )
         )
     pool = AgentPool(ledger, "node-1", PeerCredentials(b"", b"", b""), clock)
@@ -42,7 +44,7 @@ async def test_node_versions_track_rolling_upgrade_and_downgrade() -> None:
     }
     pool._agents |= agents
     loop_task = asyncio.create_task(NodeVersionRecorder(ledger, pool).run(1))
-    old, new = (1, ""), (2, "0.2.0")
+    old, new = (18, "0.18.0"), (19, "0.19.0")
     steps: Iterable[tuple[str, tuple[int, str], dict[str, tuple[int, str]], int]] = (
         ("node-1", new, {"node-1": new, "node-2": old}, 1),
         ("node-2", new, {"node-1": new, "node-2": new}, 0),
@@ -62,6 +64,6 @@ async def test_node_versions_track_rolling_upgrade_and_downgrade() -> None:
                 warnings = list(version_skew_warnings(state))
                 assert len(warnings) == warned
                 if warned:
-                    assert "0.1.0 on node-2; 0.2.0 on node-1" in warnings[0]
+                    assert "0.18.0 on node-2; 0.19.0 on node-1" in warnings[0]
     finally:
         loop_task.cancel()
