@@ -113,7 +113,6 @@ CONNECTIONS = [
 ]
 OFFERS = [
     rule("requirepass", REDIS, pip("psycopg")),
-    rule("backup = false", REDIS | pip("rq"), pip("redis")),
     rule(
         "QUEUE_DATABASE_URL",
         gems("rails pg") | QUEUE_DATABASE,
