@@ -313,6 +313,8 @@ class Service(ImmutableRecord, frozen=True, kw_only=True, rename={"source_spec_h
     maintenance: MaintenanceMode | None = added_in_format(17, None)
     """It is part of no revision, so it lasts through deploys and rollbacks."""
     upgrades: tuple[UpgradeRecord, ...] = added_in_format(17, ())
+    rejected_secrets: tuple[PinnedSecretVersion, ...] = ignorable_by_older_nodes(())
+    """Versions of secrets that a user's rollback has undone: see `plan/rejected_secrets.py`."""
 
     def find_revision(self, number: int) -> Revision | None:
         """Return the retained revision with this number, or None."""
@@ -490,6 +492,8 @@ class ServiceChange(
     """All of the service's rejected containers after this change, or None if unchanged."""
     restored_spec_hash: str = ignorable_by_older_nodes("")
     """See `Revision`."""
+    rejected_secrets: tuple[PinnedSecretVersion, ...] = ignorable_by_older_nodes(())
+    """See `Service`. If it is empty, the service keeps its list."""
 
     @property
     def is_outside_git(self) -> bool:

@@ -7,6 +7,7 @@ sources and their commits, and `cluster_file` compares the cluster's own setting
 |---|---|
 | What does a deploy do? | `deploy_plan`, and `plan_json` for the API |
 | What changes? | `diff`, `tasks`, `declared_secrets`, `log_exports`, `cpu_origin` |
+| Which version of a secret does a container get? | `rejected_secrets` |
 | When are two workloads the same? | `same_version` |
 | What changes in a plan after its builds? | `skip_unchanged_images`, `drain_during_build` |
 | Which commits does a plan show? | `git_commit_annotations`, `obstacle_json` |

@@ -15,9 +15,9 @@ from reconciler.language.spec import ServiceSpec, Workload, container_secret_nam
 from reconciler.plan.deploy_plan import DeployPlan
 from reconciler.plan.diff import DesiredService, latest_secret_versions
 from reconciler.plan.plan_json import SecretPlan
+from reconciler.plan.rejected_secrets import choose_secret_versions
 from reconciler.plan.releases.history import find_release_history
 from reconciler.plan.releases.image_rebuilds import is_rebuilt_since
-from reconciler.plan.releases.running import list_pins_replaced_by_rollbacks
 from reconciler.plan.releases.same_code import classify_manual_difference
 
 
@@ -63,14 +63,14 @@ def with_declared_secret_versions(
     def keep_rollback(desired: DesiredService) -> DesiredService:
         if not all(name in state.secrets for name in container_secret_names(desired.spec)):
             return desired  # the caller reports the missing secret
-        latest = latest_secret_versions(desired.spec, state)
-        pins = keep_rolled_back_secrets_out(state, desired.spec.name, latest)
-        return desired if pins == latest else replace(desired, secrets=pins)
+        chosen = choose_secret_versions(desired.spec, state)
+        pins = keep_rolled_back_secrets_out(state, desired.spec.name, chosen)
+        return desired if pins == chosen else replace(desired, secrets=pins)
 
     if not declared:  # a manual deploy
         return list(map(keep_rollback, desired_services))
     return [
-        replace(desired, secrets=latest_secret_versions(desired.spec, state))
+        replace(desired, secrets=choose_secret_versions(desired.spec, state))
         if is_outdated(desired.spec.name)
         else desired
         for desired in desired_services
@@ -194,12 +194,11 @@ def keep_rolled_back_secrets_out(
 
 
 def with_users_secret_rollbacks(desired: DesiredService, state: State) -> DesiredService:
-    """Keep out each current version of a secret that a user has rolled the service back from.
-
-    Unlike a restart, which asks for it, this also keeps out a value that was set by hand.
-    """
+    """Keep out each current version of a secret that a user has rolled the service back from."""
     latest = latest_secret_versions(desired.spec, state)
-    pins = _keep_users_rollbacks(state, desired.spec.name, latest)
+    pins = _keep_users_rollbacks(
+        state, desired.spec.name, choose_secret_versions(desired.spec, state)
+    )
     return desired if pins == latest else replace(desired, secrets=pins)
 
 
@@ -211,9 +210,6 @@ def _keep_users_rollbacks(
         return pins
     blamed = find_release_history(state, state.services[service].owner).rolled_back_secrets
     rejected = {pin for pin, item in blamed.items() if service in item.services}
-    for pin in list_pins_replaced_by_rollbacks(state, service).intersection(pins):
-        if not state.secrets[pin.name].file:
-            rejected.add(pin)
     running = {pin.name: pin for pin in live.secrets}
     return tuple(running.get(pin.name, pin) if pin in rejected else pin for pin in pins)
 
@@ -224,7 +220,7 @@ def secret_versions_for_service_rollback(
     """Return the secret versions for a rollback of one service to `target`.
 
     A secret from a file was committed together with that revision, so it goes back with it. Any
-    other secret stays at its current version, unless a rebuild has kept that version out.
+    other secret stays at its current version, unless a user has rolled that version back.
     """
     committed = {
         pin.name: pin
@@ -234,7 +230,7 @@ def secret_versions_for_service_rollback(
         and not secret.generated
         and any(version.version == pin.version for version in secret.versions)
     }
-    pins = latest_secret_versions(spec, state)
+    pins = choose_secret_versions(spec, state)
     if is_rebuilt_since(state, workload_image_and_digest(state, spec.name)[1], target.digest):
         pins = _keep_users_rollbacks(state, spec.name, pins)
     return tuple(committed.get(pin.name, pin) for pin in pins)

@@ -20,7 +20,8 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, ServiceChange, TaskChange
 from reconciler.language.spec import can_update_without_replacing_containers
 from reconciler.plan.deploy_plan import make_deploy_plan
-from reconciler.plan.diff import DesiredService, describe_kept_change, latest_secret_versions
+from reconciler.plan.diff import DesiredService, describe_kept_change
+from reconciler.plan.rejected_secrets import choose_secret_versions
 from reconciler.plan.tasks import is_same_task_ignoring_build
 
 
@@ -68,7 +69,7 @@ def _keep_service_hotfix(
     spec = state.spec_of_revision(live)
     rotated = {secret.name for secret in deploy.secrets if secret.action == "update"}
     if any(pin.name in rotated for pin in live.secrets):
-        desired = DesiredService(spec, live.digest, latest_secret_versions(spec, state))
+        desired = DesiredService(spec, live.digest, choose_secret_versions(spec, state))
         with suppress(Conflict):  # without room, it stays as it is, and an alarm names the secret
             for restart in make_deploy_plan([desired], state, suspects=suspects).changes:
                 return restart

@@ -341,14 +341,14 @@ def test_manual_rebuild_does_not_reapply_a_rolled_back_secret(undeployed: Monore
     assert read_pins(undeployed) == {"db": 1}
 
 
-def test_rebuild_with_discard_hotfix_undoes_secret_rollbacks_and_manual_scaling(
+def test_rebuild_with_discard_hotfix_undoes_scaling_and_only_rollbacks_of_committed_secrets(
     repo: Monorepo,
 ) -> None:
     add_secrets(repo)
     roll_back_manual_secret(repo)
     scale_and_roll_back_secret(repo)
     repo.rebuild("prod", "--discard-hotfix")
-    assert describe_web(repo) == ([("v1", "a", OTHER_KEY)], {"api.key": 2, "db": 2})
+    assert describe_web(repo) == ([("v1", "a", OTHER_KEY)], {"api.key": 2, "db": 1})
 
 
 def test_rebuild_does_not_restart_a_service_with_rolled_back_code_and_secret(

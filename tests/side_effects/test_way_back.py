@@ -40,6 +40,7 @@ IGNORED_FACTS = (
     "carried_watch",
     "watched_workers",
     "failures",
+    "rejected_secrets",
     "watch_passed_ms",
     "vacated_ms",
     "stop_verdict",

@@ -27,7 +27,7 @@ from reconciler.plan.cluster_rebuild import (
     is_recovered,
     list_migrations_to_repeat,
 )
-from reconciler.plan.diff import latest_secret_versions
+from reconciler.plan.rejected_secrets import choose_secret_versions
 from reconciler.util.containment import contain
 
 POLL_INTERVAL_S = 0.25
@@ -136,7 +136,7 @@ def _build_run_command(state: State, item: RebuildItem) -> StartRun:
         spec_hash=task.spec_hash,
         digest=task.digest,
         node=item.start_on,
-        secrets=latest_secret_versions(state.task_specs[task.spec_hash], state),
+        secrets=choose_secret_versions(state.task_specs[task.spec_hash], state),
     )
 
 
