@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import json
 from pathlib import Path
 
@@ -13,7 +14,7 @@ from reconciler.executor.leader.admission.manifest_checks import find_unusable_f
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import DeployTrigger, GateState, GateVerdict, ReleaseGates, Source
 from reconciler.language.read import read_manifest
-from tests.api.cluster import ApiTestCluster
+from tests.api.cluster import TOKENS, ApiTestCluster
 from tests.cli.conftest import CliRunner
 from tests.support.fake_forge import running_forge
 
@@ -168,6 +169,22 @@ async def test_bypass_and_approval_appear_in_audit_log_receipt_and_changes(
         assert "(approved by ada, gates bypassed by t-admin)" in result.out, result
     calls = json.loads((await offline.run_async("--json", "audit")).out)["calls"]
     assert [(call["name"], call["detail"]) for call in calls] == [("prod", "now=true")]
+
+
+async def test_python_example_of_the_manual_approves_a_commit(cluster: ApiTestCluster) -> None:
+    await wait_for_approval(cluster)
+    page = (Path(__file__).parents[2] / "docs/reference/api.md").read_text()
+    example = page.partition("```python\n")[2].partition("```")[0]
+    for shown, real in (
+        ("10.0.0.1:4400", cluster.nodes[1].url),
+        ("shop", "prod"),
+        ("4f2a9c1", WAITING[:7]),
+    ):
+        example = example.replace(shown, real)
+    names = {"token": TOKENS["admin"], "ca": None}
+    await eval(compile(example, "api.md", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT), names)
+    assert names["source"].name == "prod"
+    assert [item.commit for item in get_prod(cluster).gate_progress.approvals] == [WAITING]
 
 
 async def test_deploy_token_may_only_approve(cluster: ApiTestCluster) -> None:

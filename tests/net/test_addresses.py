@@ -101,5 +101,5 @@ def test_suggested_prefix_does_not_overlap_routes() -> None:
     ],
 )
 def test_prefix_other_than_private_slash_16_is_rejected(text: str) -> None:
-    with pytest.raises(Malformed, match="/16"):
+    with pytest.raises(Malformed, match=r"(?s)invalid --cidr .*/16"):
         parse_cluster_prefix(text)
