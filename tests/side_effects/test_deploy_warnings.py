@@ -76,7 +76,9 @@ def test_deploy_names_the_directory_of_a_stack_that_it_takes_over(world: World) 
         service = f'service "cache" {{ image = "registry.test/{name}:1"; QUICK }}'
         world.write({f"{name}/app.mill": service})
     world.run("mill deploy ../photos")
-    assert "another stack, photos/app.mill" in list_warnings(world, "mill deploy ../notes")
+    assert "is refused" in world.run("mill deploy ../notes --yes", may_fail=True)
+    warnings = list_warnings(world, "mill deploy ../notes --allow-unsafe cache")
+    assert "another stack, photos/app.mill" in warnings
 
     # A hotfix that adds a service is no other stack.
     manifest = (world.checkout / "shop/db.mill").read_text()

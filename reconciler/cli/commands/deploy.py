@@ -602,6 +602,8 @@ def _fetch_environment_variables(settings: CliSettings, environment: str) -> dic
 
 def _confirm_takeovers(plan: DeployPlanResponse) -> None:
     """Ask for confirmation if the deploy would take over another stack's services or volumes."""
+    if plan.obstacles:
+        return  # only --allow-unsafe lets this deploy pass, so an answer would change nothing
     for warning in plan.takeovers or ():
         click.echo(f"  {sanitize_line(warning)}")
     if plan.takeovers:

@@ -124,10 +124,11 @@ def _plan_manifest(
         log_exports=reading.manifest.log_exports,
         suspects=suspects,
     )
+    takeovers = tuple(item.describe() for item in manifest.takeovers)
     return replace(
         planned,
         stack=None if request.preview else stack_record_to_store(manifest.stack, deploy.state),
-        view=replace(planned.view, takeovers=manifest.takeovers or msgspec.UNSET),
+        view=replace(planned.view, takeovers=takeovers or msgspec.UNSET),
     )
 
 

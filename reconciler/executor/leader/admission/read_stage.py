@@ -44,10 +44,7 @@ from reconciler.executor.leader.admission.rollbacks import (
 )
 from reconciler.executor.leader.admission.shared_forward_auth import share_production_auth_services
 from reconciler.executor.leader.admission.source_protection import is_protected
-from reconciler.executor.leader.admission.stack_identity import (
-    build_stack_record,
-    takeover_warnings,
-)
+from reconciler.executor.leader.admission.stack_identity import build_stack_record, list_takeovers
 from reconciler.executor.leader.admission.stage_types import (
     AdmissionDependencies,
     DeployIntent,
@@ -154,12 +151,13 @@ async def _read_manifest(
         sent, state, dependencies
     )
     stack = build_stack_record(reading, request)
-    takeovers = takeover_warnings(stack, state, request) if request.preview is None else ()
+    takeovers = list_takeovers(stack, state, request) if request.preview is None else ()
     # This must precede the secrets, which would be generated under their new names.
     project_warnings = check_project(original, reading, stack, state, request)
     unseal = dependencies.unseal
     secrets = plan_declared_secrets(reading, state, request, unseal, dependencies.sealer)
     project_warnings += list_rename_warnings(stack, secrets, state, request)
+    takeover_warnings = (item.describe() for item in takeovers if not item.refused)
     inputs = describe_release_inputs(reading, state, sent, unseal)
     generated = {name for name, secret in state.secrets.items() if secret.generated}
     setting_warnings = warn_about_misleading_settings(original, generated)
@@ -167,7 +165,7 @@ async def _read_manifest(
         request.origin,
         SubmittedManifest(request, reading, production.manifest, stack, takeovers, inputs),
         secrets=secrets,
-        warnings=(*takeovers, *project_warnings, *warnings, *setting_warnings),
+        warnings=(*takeover_warnings, *project_warnings, *warnings, *setting_warnings),
     )
 
 

@@ -14,6 +14,7 @@ from reconciler.executor.leader.admission.image_resolver import (
     UnsealSecret,
 )
 from reconciler.executor.leader.admission.manifest_checks import HostPortChecker
+from reconciler.executor.leader.admission.stack_identity import Takeover
 from reconciler.executor.leader.memory_warnings import MemoryUsageByNode
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm.secret_encryption import SecretEncryptor
@@ -82,7 +83,7 @@ class SubmittedManifest(msgspec.Struct, frozen=True):
     reading: ManifestReadResult
     production: Manifest
     stack: StackRecord
-    takeovers: tuple[str, ...]
+    takeovers: tuple[Takeover, ...]
     inputs: ReleaseInputs | None
 
 

@@ -42,6 +42,7 @@ async def review_unsafe_changes(
     if not isinstance(request, DeployRequest | RestartRequest):
         return planned
     changes = [
+        *_find_takeovers(planned.intent),
         *find_detached_volumes(planned.plan.diffs, planned.state),
         *find_postgres_upgrades(planned.plan.diffs, planned.state),
         *_find_hidden_variables(planned.intent),
@@ -66,6 +67,14 @@ async def review_unsafe_changes(
     return replace(planned, plan=plan)
 
 
+def _find_takeovers(intent: DeployIntent) -> Iterator[UnsafeChange]:
+    """Yield each running service that another stack's manifest would take over."""
+    specs = {spec.name: spec for spec in intent.specs}
+    for takeover in intent.manifest.takeovers if intent.manifest else ():
+        for name in takeover.refused:
+            yield UnsafeChange(specs[name], takeover.danger, f"To run both, {takeover.advice}")
+
+
 def _find_hidden_variables(intent: DeployIntent) -> Iterator[UnsafeChange]:
     """Yield each variable of an `env_file`, such as an encryption key, that a new secret hides."""
     new_secrets = {item.name for item in intent.secrets.changes if item.is_new_generated_value}
@@ -87,11 +96,12 @@ def _is_allowed(workload: Workload, allowed: Sequence[str]) -> bool:
 
 def _make_obstacle(changes: Sequence[UnsafeChange]) -> Obstacle:
     """Return one obstacle for all changes, so that no message omits what its command allows."""
-    text = ". ".join(change.describe() for change in changes)
+    text = ". ".join(dict.fromkeys(change.describe() for change in changes))
     return make_unsafe_obstacle(text, [change.workload.name for change in changes])
 
 
 def _add_warnings(planned: PlannedDeploy, texts: Sequence[str]) -> PlannedDeploy:
     plan = planned.plan
+    texts = list(dict.fromkeys(texts))
     view = replace(plan.view, warnings=(*texts, *plan.view.warnings))
     return replace(planned, plan=replace(plan, warnings=(*texts, *plan.warnings), view=view))

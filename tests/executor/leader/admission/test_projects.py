@@ -279,18 +279,30 @@ async def test_project_keeps_ports_and_may_use_an_outside_auth_service(
     assert (spec.forward_auth_services, spec.listens[0].port) == ({"sso"}, 2222)
 
 
-async def test_takeover_of_another_stack_warns_but_an_update_does_not(
+async def test_takeover_of_another_stack_is_refused_but_an_update_is_not(
     harness: AdmissionHarness,
 ) -> None:
     await deploy(harness, make_stack())
     for path, text in (("ci-7/app.mill", make_stack()), ("ci-7/fix.mill", DB)):
         assert not (await deploy(harness, text, path)).view.takeovers
     await deploy(harness, make_stack())
-    admitted = await deploy(harness, DB + service_manifest("wiki"), "wiki/app.mill")
+    wiki = DB + service_manifest("wiki")
+    with pytest.raises(UnsafeDeployError, match='add a line to this manifest: project = "NAME"'):
+        await deploy(harness, wiki, "wiki/app.mill")
+    with pytest.raises(CommitBlockedError, match="takes over db"):
+        await deploy(harness, wiki + service_manifest("jobs"), source="wiki")
+    admitted = await deploy(harness, wiki, "wiki/app.mill", allow_unsafe=("db",))
     (warning,) = admitted.view.takeovers
     assert "takes over db and the data in volume data" in warning
     assert "photos/app.mill (db, web)" in warning
-    assert warning in admitted.start.warnings
+    assert warning.startswith(admitted.start.warnings[0])
+    assert not (await deploy(harness, wiki, "wiki/app.mill")).view.takeovers
+
+
+async def test_moved_stack_that_keeps_its_host_is_only_warned(harness: AdmissionHarness) -> None:
+    await deploy(harness, make_stack())
+    admitted = await deploy(harness, make_stack(), "gallery/stack.mill")
+    assert admitted.view.takeovers[0] in admitted.start.warnings
 
 
 @pytest.mark.parametrize(
