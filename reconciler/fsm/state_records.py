@@ -490,6 +490,8 @@ class ServiceChange(
     """Stop each replica before its replacement starts, in a rolling update or in its revert."""
     rejected_containers: tuple[RejectedContainers, ...] | None = ignorable_by_older_nodes(None)
     """All of the service's rejected containers after this change, or None if unchanged."""
+    tolerated_image_volumes: tuple[str, ...] | None = ignorable_by_older_nodes(None)
+    """If set, refuse the pulled image if it has any other `VOLUME` that no mount covers."""
     restored_spec_hash: str = ignorable_by_older_nodes("")
     """See `Revision`."""
     rejected_secrets: tuple[PinnedSecretVersion, ...] = ignorable_by_older_nodes(())
@@ -694,6 +696,8 @@ class DeployFailure(
     """The automatic retry also failed to build or pull, so no second notification is sent."""
     awaited: tuple[str, ...] = ignorable_by_older_nodes(())
     """The tasks or services that the deploy was waiting for when a user cancelled it."""
+    unsafe: tuple[str, ...] = ignorable_by_older_nodes(())
+    """The services whose pulled images were refused, because they need `--allow-unsafe`."""
 
 
 class ManualAction(ImmutableRecord, frozen=True, since=5):

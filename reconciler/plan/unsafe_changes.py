@@ -15,6 +15,7 @@ from reconciler.language.spec import ServiceSpec, Volume, Workload
 from reconciler.language.value_formatting import format_size
 from reconciler.plan.database_upgrades import UPGRADE_GUIDE, list_major_version_changes
 from reconciler.plan.diff import ServiceDiff
+from reconciler.plan.volumes import strip_volume_suffixes
 
 _CONCLUSIVE_SIGNS = 2
 """One sign of a rename is not enough: unrelated services often have the same port or data path."""
@@ -29,6 +30,11 @@ class UnsafeChange(NamedTuple):
 
     def describe(self) -> str:
         return f"{self.danger}. {self.fix}"
+
+
+def describe_changes(changes: Sequence[UnsafeChange]) -> str:
+    """Describe all changes in one text, so that no message omits what its command would allow."""
+    return ". ".join(dict.fromkeys(change.describe() for change in changes))
 
 
 class Replacement(NamedTuple):
@@ -111,22 +117,16 @@ def find_detached_volumes(diffs: Sequence[ServiceDiff], state: State) -> Iterato
     for replacement in list_replacements(diffs):
         old, new = replacement
         for volume in list_abandoned_volumes(replacement, diffs, state):
+            name = strip_volume_suffixes(volume.name, old)
             shared = "; shared = true" if volume.shared else ""
             yield UnsafeChange(
                 new,
                 f"{new.name} starts without the data of {volume.path}, which stays in volume "
                 f"{volume.name}",
-                f'To keep using that data, write: volume "{_strip_suffixes(volume.name, old)}" '
+                f'To keep using that data, write: volume "{name}" '
                 f"{{ path = {quote_string(volume.path)}; "
                 f'size = "{format_size(volume.size_bytes)}"{shared} }}',
             )
-
-
-def _strip_suffixes(volume: str, spec: ServiceSpec) -> str:
-    """Return a volume's name in the manifest, without its environment and project."""
-    if spec.environment:
-        volume = volume.removesuffix(f"-{spec.environment.name}")
-    return volume.removesuffix(f"-{spec.project_name}")
 
 
 def find_postgres_upgrades(diffs: Sequence[ServiceDiff], state: State) -> Iterator[UnsafeChange]:

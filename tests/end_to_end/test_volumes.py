@@ -109,9 +109,10 @@ service "cache" {{
 """
     addresses = [cluster.dev.api_url(name) for name in cluster.dev.node_names]
     async with Client(addresses, cluster.bootstrap.token) as client:
-        for version in ("v1", "v2"):
-            steps = await cluster.deploy(text.format(version=version, volume=""))
-            assert any("/rows, which is not on a volume" in str(event) for event in steps)
+        with pytest.raises(RequestRejectedError, match="/rows, which is not on a volume"):
+            await cluster.deploy(text.format(version="v1", volume=""))
+        await cluster.deploy(text.format(version="v1", volume=""), allow_unsafe=("cache",))
+        await cluster.deploy(text.format(version="v2", volume=""))
         await eventually(lambda: _has_orphaned_volumes(client))
         adopted = await client.call(KeepOrphanedData("cache"))
         assert adopted.line == 'volume "cache" { path = "/rows"; size = "5Gi" }'

@@ -47,7 +47,8 @@ def machines(tmp_path: Path) -> Iterator[LabCluster]:
         cluster = LabCluster(lab, tmp_path, REGISTRY, fork_cli=True)
         try:
             cluster.init(1)
-            cluster.deploy_successfully(1, SHOP % "")
+            result = cluster.deploy(1, SHOP % "", "--allow-unsafe", "shop")
+            assert result.returncode == 0, result.stdout + result.stderr
             yield cluster
         finally:
             cluster.tear_down()

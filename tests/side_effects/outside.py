@@ -18,7 +18,7 @@ import pytest
 from reconciler.executor.agent.container_runtime_interface import ContainerExit
 from reconciler.executor.agent.volumes import DELETE_VOLUME_RPC, DeleteVolumeResponse
 from reconciler.executor.builds.builder import BuildImageRequest, BuildProgress
-from reconciler.executor.leader.deploy import forward_auth_probe, leader_health_probe
+from reconciler.executor.leader.deploy import container_requests, leader_health_probe
 from reconciler.executor.rpc.messages import ClosedRouteReport, Heartbeat
 from reconciler.executor.storage.image_pruning import PRUNE_NODE_RPC, PruneNodeImagesResponse
 from reconciler.executor.storage.image_push import ClusterImageRegistry
@@ -150,9 +150,10 @@ class _RecordingRuntime(OracleRuntime):
         return ("/var/lib/data",) if request.image.endswith(":declares") else ()
 
     async def pull_image(self, request: Any, send_report: Any) -> None:
-        block = 'health { command = ["check"] }' if request.image.endswith(":declares") else ""
+        declared = {"health_block": 'health { command = ["check"] }', "volumes": ("/var/lib/data",)}
+        fields = declared if request.image.endswith(":declares") else {}
         await super().pull_image(
-            request, lambda report: send_report(msgspec.structs.replace(report, health_block=block))
+            request, lambda report: send_report(msgspec.structs.replace(report, **fields))
         )
 
 
@@ -239,7 +240,7 @@ def running_cluster(directory: Path, registry: Registry) -> Iterator[Any]:
             patch.setattr(stories, name, replacement)
         # There is no network namespace, so the leader trusts the agents' health checks.
         patch.setattr(leader_health_probe, "open_health_check_socket", _fail_to_open_socket)
-        patch.setattr(forward_auth_probe, "create_socket_in_namespace", _fail_to_open_socket)
+        patch.setattr(container_requests, "create_socket_in_namespace", _fail_to_open_socket)
         with stories.running_cluster(directory) as cluster:
             cluster.has_traffic = False
             yield cluster

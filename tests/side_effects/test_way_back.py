@@ -49,6 +49,7 @@ IGNORED_FACTS = (
     "task_specs",
     "unhealthy_routing",
     "unhealthy_at_start",
+    "tolerated_image_volumes",
 )
 """The parts of the state that follow from fields which an older release ignores."""
 

@@ -655,6 +655,7 @@ class NodeContainerRuntime:
                     state="done",
                     cached=pulled.cached,
                     health_block=_format_health_block(pulled.config),
+                    volumes=pulled.config.volumes,
                 )
             )
 

@@ -6,7 +6,7 @@ import os
 import re
 import stat
 from collections.abc import Iterable
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 
 DISPOSABLE_DIRECTORY_RE = re.compile(
     r"""(?isx)
@@ -40,6 +40,12 @@ _SQLITE_HEADER = b"SQLite format 3\0"
 _DATABASE_MARKER_RE = re.compile(
     r"PG_VERSION|ibdata1|WiredTiger|MANIFEST-\d+|data\.mdb|.*\.aof\.manifest"
 )
+
+
+def is_disposable_directory(path: str) -> bool:
+    """Return True if rescues ignore a directory, or one that contains it."""
+    directories = (path, *map(str, PurePosixPath(path).parents))
+    return any(map(DISPOSABLE_DIRECTORY_RE.fullmatch, directories))
 
 
 def is_database_file(path: Path) -> bool:

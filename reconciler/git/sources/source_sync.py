@@ -318,7 +318,9 @@ class SourceSync:
             return list_obstacles_of_error(error)
         await self._follow_deploy(deploy, commit.files)
         log.info("source_applied", source=self._name, commit=commit.sha, deploy=deploy)
-        return list_obstacles_after_deploy(self._ledger.state, self.recorder.source, deploy)
+        return list_obstacles_after_deploy(
+            self._ledger.state, self.recorder.source, deploy, options
+        )
 
     async def start_deploy(self, commit: CommitManifests, options: SyncOptions) -> str:
         """Start a commit's deploy and return its id. Raises MillError if it does not start.

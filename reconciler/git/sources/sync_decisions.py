@@ -44,6 +44,7 @@ from reconciler.plan.releases.obstacles import (
     GATE_KINDS,
     RETRY_KINDS,
     CandidateCommit,
+    add_sync_command,
     list_obstacles,
     services_owned_by_source,
 )
@@ -203,11 +204,15 @@ def find_unrecorded_deploy_of_previous_leader(
     )
 
 
-def list_obstacles_after_deploy(state: State, source: Source, deploy_id: str) -> list[Obstacle]:
+def list_obstacles_after_deploy(
+    state: State, source: Source, deploy_id: str, options: SyncOptions | None = None
+) -> list[Obstacle]:
     """Return the obstacles that a finished deploy leaves. A failed rebuild leaves none, because its
     commit still runs.
     """
     obstacles = list_obstacles_of_deploy(state, deploy_id)
+    if obstacles and obstacles[0].is_unsafe:
+        return add_sync_command(source, obstacles, options or SyncOptions())
     if not obstacles or obstacles[0].kind not in RETRY_KINDS:
         return obstacles
     deploy = state.deploys[deploy_id]

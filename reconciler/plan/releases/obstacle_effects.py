@@ -13,7 +13,7 @@ from reconciler.language.source_text_and_errors import InvalidManifestError
 from reconciler.plan.diff import OwnershipConflictError
 from reconciler.plan.obstacle_json import ObstacleRow
 from reconciler.plan.releases.hotfix_changes import list_hotfix_obstacles, list_missing_hotfixes
-from reconciler.plan.releases.obstacles import describe_failed_deploy
+from reconciler.plan.releases.obstacles import describe_failed_deploy, make_unsafe_obstacle
 
 
 class CommitBlockedError(Unprocessable):
@@ -144,6 +144,8 @@ def list_obstacles_of_deploy(state: State, deploy_id: str) -> list[Obstacle]:
     if failure and failure.is_held_by_hotfix:
         held = list_hotfix_obstacles(state, list_missing_hotfixes(deploy, "hold"))
         return held or [Obstacle("hotfix", failure.reason)]
+    if failure and failure.unsafe:
+        return [make_unsafe_obstacle(failure.reason, failure.unsafe)]
     if failure and failure.has_external_cause:
         return [Obstacle("outage", failure.reason, deploy=deploy.id)]
     return [describe_failed_deploy(deploy)]

@@ -87,7 +87,7 @@ def list_obstacles(
         obstacles.append(replace(obstacle, is_undecided=candidate.may_build_hotfix))
     obstacles += _iter_closed_gates(source, candidate)
     obstacles += [item for item in candidate.found if item not in obstacles]
-    return _add_sync_command(source, obstacles, options)
+    return add_sync_command(source, obstacles, options)
 
 
 def list_source_obstacles(state: State, source: Source) -> list[Obstacle]:
@@ -105,7 +105,7 @@ def awaits_only_approval(state: State, source: Source) -> bool:
     return kinds - {"window"} == {"approval"} and not find_approval(source, source.head)
 
 
-def _add_sync_command(
+def add_sync_command(
     source: Source, obstacles: Sequence[Obstacle], options: SyncOptions
 ) -> list[Obstacle]:
     """Advise one sync with all the needed options, because a refused sync loses its options."""

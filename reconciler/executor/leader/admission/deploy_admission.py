@@ -77,13 +77,13 @@ class DeployAdmission(AdmissionDependencies, frozen=True):
         authorized = authorize(intent, state, self.now_ms(), is_dry_run=is_dry_run)
         scope = TokenScope(request, before, is_dry_run=is_dry_run)
         scope.check_intent(intent, previews)
-        resolved = await resolve(authorized, self, built_digests, inspect_images=purpose == "plan")
+        resolved = await resolve(authorized, self, built_digests)
         planned = plan(resolved, request.strategy, self.find_suspects(), self.get_memory_usage())
         # Only the plan tells which of the requested workloads change.
         scope.check_plan(planned.plan)
         planned = authorize_changes(planned, state, is_dry_run=is_dry_run)
         # These come last, so that no repository is read for a request that is refused.
-        planned = await review_unsafe_changes(planned, request, is_dry_run=is_dry_run)
+        planned = await review_unsafe_changes(planned, request, self, is_dry_run=is_dry_run)
         manifest = (
             request if isinstance(request, DeployRequest) and purpose != "rehearsal" else None
         )

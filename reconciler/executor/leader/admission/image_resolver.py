@@ -50,12 +50,11 @@ RESOLVE_TIMEOUT_S = 30.0
 TAG_CHECK_TIMEOUT_S = 3.0
 """The time limit for lookups that only warn about newer images."""
 
-ReadImageVolumes = Callable[[str, str, str | None], Awaitable[tuple[str, ...]]]
-"""Returns the `VOLUME` directories of an image, given its name, digest and credentials."""
+ReadImageVolumes = Callable[[str, str, str | None], Awaitable[tuple[str, ...] | None]]
+"""Returns an image's `VOLUME` directories or None, given its name, digest and credentials."""
 
 VOLUME_LOOKUP_TIMEOUT_S = 5.0
-"""The time limit for reading all images of a plan. It is short, since only warnings depend on it.
-"""
+"""The time limit for reading images. A deploy checks the unread ones after its pulls."""
 MAX_CACHED_IMAGES = 1_000
 _NO_DIGESTS: Mapping[str, str] = MappingProxyType({})
 
@@ -299,8 +298,8 @@ async def assume_no_image_volumes(_image: str, _digest: str, _auth: str | None) 
 class ImageVolumeCache(msgspec.Struct, frozen=True):
     """Looks up and caches the `VOLUME` declarations of images.
 
-    Agents report them for running images. Other images are read from their registry, but only for a
-    plan, because registries count that as a pull.
+    Agents report them for running images. Each other image is read only once, because registries
+    count that as a pull.
     """
 
     read: ReadImageVolumes = assume_no_image_volumes
@@ -309,47 +308,41 @@ class ImageVolumeCache(msgspec.Struct, frozen=True):
 
     async def volumes_by_service(
         self,
-        specs: Iterable[ServiceSpec],
-        digests: Mapping[str, str],
+        images: Sequence[tuple[ServiceSpec, str]],
         state: State,
         unseal: UnsealSecret | None,
-        *,
-        read: bool,
     ) -> dict[str, tuple[str, ...]]:
-        """Map each service to the `VOLUME` directories that its image declares, omitting images
-        that cannot be read in time.
+        """Map each service to the `VOLUME` directories that its image with that digest declares,
+        omitting images that cannot be read in time.
         """
+        if not images:
+            return {}
         by_digest = self._cache | self.running_image_volumes(state)
-        uncached = [
-            spec
-            for spec in specs
-            if read and digests[spec.name] and digests[spec.name] not in by_digest
-        ]
+        unread = {digest: spec for spec, digest in images if digest and digest not in by_digest}
         semaphore = asyncio.Semaphore(MAX_CONCURRENT_LOOKUPS)
 
-        async def fetch(spec: ServiceSpec) -> None:
+        async def fetch(digest: str, spec: ServiceSpec) -> None:
             auth = _unseal_login(state, spec.registry_auth, unseal)
             async with semaphore:
                 with contextlib.suppress(MillError):
-                    self._cache[digests[spec.name]] = await self.read(
-                        spec.image, digests[spec.name], auth
-                    )
+                    if (volumes := await self.read(spec.image, digest, auth)) is not None:
+                        self._cache[digest] = by_digest[digest] = volumes
 
-        await completes_within(VOLUME_LOOKUP_TIMEOUT_S, asyncio.gather(*map(fetch, uncached)))
-        by_digest |= self._cache
+        if unread:
+            lookups = asyncio.gather(*(fetch(digest, spec) for digest, spec in unread.items()))
+            await completes_within(VOLUME_LOOKUP_TIMEOUT_S, lookups)
         while len(self._cache) > MAX_CACHED_IMAGES:
             self._cache.pop(next(iter(self._cache)))
-        return {name: by_digest[digest] for name, digest in digests.items() if digest in by_digest}
+        return {spec.name: by_digest[digest] for spec, digest in images if digest in by_digest}
 
     def running_image_volumes(self, state: State) -> dict[str, tuple[str, ...]]:
         """Return the declared volumes of all running images, by digest."""
-        reports = [
-            (state.allocations.get(report.alloc), report.volumes)
+        return {
+            alloc.digest: report.volumes
             for agent in self.agents()
             for report in agent.allocs.values()
-            if report.volumes
-        ]
-        return {alloc.digest: volumes for alloc, volumes in reports if alloc is not None}
+            if report.phase == "running" and (alloc := state.allocations.get(report.alloc))
+        }
 
 
 class _DigestQuery(msgspec.Struct, frozen=True):

@@ -46,7 +46,7 @@ from reconciler.plan.releases.image_rebuilds import UNPATCHED_IMAGE, predates_re
 from reconciler.plan.standby_choice import with_recordable_standby
 from reconciler.plan.tasks import DesiredTask
 from reconciler.plan.upgrades import find_kept_digests
-from reconciler.plan.volumes import data_hidden_by_new_volume_warnings, unpersisted_data_warnings
+from reconciler.plan.volumes import data_hidden_by_new_volume_warnings
 
 _Spec = TypeVar("_Spec", bound=Workload)
 
@@ -55,13 +55,8 @@ async def resolve(
     deploy: AuthorizedDeploy,
     dependencies: AdmissionDependencies,
     built_digests: Mapping[str, str],
-    *,
-    inspect_images: bool,
 ) -> ResolvedDeploy:
-    """Choose each workload's image. Raises a MillError (4xx) for an unusable image, port or route.
-
-    With `inspect_images`, also read the `VOLUME` declarations of images that do not run yet.
-    """
+    """Choose each workload's image. Raises MillError (4xx) for an unusable image, port or route."""
     intent = deploy.intent
     state = deploy.state
     warnings = list(deploy.warnings)
@@ -75,23 +70,16 @@ async def resolve(
         return ResolvedDeploy(intent, state, tuple(warnings), intent.services, intent.tasks)
     manifest = intent.manifest
     declared = intent.manifest.reading.manifest
-    unseal = None if manifest.request.is_untrusted else dependencies.unseal
     ingress_warnings = _check_ingress(manifest, deploy, dependencies)
     kept = find_kept_digests(intent.specs, state)
     selected = await select_images(manifest, deploy, dependencies, built_digests, kept)
     digests = selected.digests
-    images = dependencies.image_volumes
-    volumes = await images.volumes_by_service(
-        declared.services, digests, state, unseal, read=inspect_images
-    )
     host_warnings, labels = production_host_warnings(
         manifest.production, declared, state, manifest.request, dependencies.unseal
     )
     warnings += host_warnings + _list_environment_warnings(manifest, state)
     warnings += selected.warnings + ingress_warnings
-    for spec in declared.services:
-        warnings += unpersisted_data_warnings(spec, volumes.get(spec.name, ()), state)
-    running = images.running_image_volumes(state)
+    running = dependencies.image_volumes.running_image_volumes(state)
     for spec in declared.services:
         directories = running.get(live_revision_image_digest(state, spec.name), ())
         warnings += data_hidden_by_new_volume_warnings(spec, directories, state)

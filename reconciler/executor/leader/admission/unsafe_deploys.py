@@ -6,23 +6,37 @@ deploys, and a preview's data is disposable.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
+from functools import partial
 
 from msgspec.structs import replace
 
 from reconciler.errors import Unprocessable
 from reconciler.executor.leader.admission.change_requests import AnyDeployRequest, RestartRequest
-from reconciler.executor.leader.admission.stage_types import DeployIntent, PlannedDeploy
+from reconciler.executor.leader.admission.image_resolver import live_revision_image_digest
+from reconciler.executor.leader.admission.stage_types import (
+    AdmissionDependencies,
+    DeployIntent,
+    PlannedDeploy,
+)
+from reconciler.executor.leader.image_volumes import find_uncovered_volumes, list_data_directories
 from reconciler.executor.requests import DeployRequest
-from reconciler.fsm.state_records import Obstacle
+from reconciler.fsm.images import find_workloads_without_image
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import DeployTrigger
 from reconciler.language.misleading_settings import list_hidden_variables
 from reconciler.language.spec import Workload
+from reconciler.plan.diff import ServiceDiff
 from reconciler.plan.releases.obstacle_effects import build_obstacle_rows
 from reconciler.plan.releases.obstacles import format_allow_unsafe, make_unsafe_obstacle
+from reconciler.plan.releases.status import find_live_commit
 from reconciler.plan.unsafe_changes import (
+    Replacement,
     UnsafeChange,
+    describe_changes,
     find_detached_volumes,
     find_postgres_upgrades,
+    list_abandoned_volumes,
 )
 
 
@@ -33,7 +47,11 @@ class UnsafeDeployError(Unprocessable):
 
 
 async def review_unsafe_changes(
-    planned: PlannedDeploy, request: AnyDeployRequest, *, is_dry_run: bool
+    planned: PlannedDeploy,
+    request: AnyDeployRequest,
+    dependencies: AdmissionDependencies,
+    *,
+    is_dry_run: bool,
 ) -> PlannedDeploy:
     """Raise UnsafeDeployError for the unsafe changes of a manual deploy, or show them in its plan.
 
@@ -41,18 +59,29 @@ async def review_unsafe_changes(
     """
     if not isinstance(request, DeployRequest | RestartRequest):
         return planned
+    state = planned.state
+    repaired = _list_repaired_workloads(state, request.origin)
+    diffs = [
+        diff
+        for diff in planned.plan.diffs
+        if diff.service not in repaired and not (diff.spec and diff.spec.preview_alias)
+    ]
     changes = [
         *_find_takeovers(planned.intent),
-        *find_detached_volumes(planned.plan.diffs, planned.state),
-        *find_postgres_upgrades(planned.plan.diffs, planned.state),
+        *find_detached_volumes(diffs, state),
+        *find_postgres_upgrades(diffs, state),
         *_find_hidden_variables(planned.intent),
     ]
+    if isinstance(request, DeployRequest):
+        uncovered, planned = await _review_images(planned, diffs, request, dependencies)
+        changes += uncovered
     changes = [change for change in changes if change.workload.preview_alias is None]
     refused = [item for item in changes if not _is_allowed(item.workload, request.allow_unsafe)]
     planned = _add_warnings(planned, [item.danger for item in changes if item not in refused])
     if not refused:
         return planned
-    obstacle = _make_obstacle(refused)
+    names = [change.workload.name for change in refused]
+    obstacle = make_unsafe_obstacle(describe_changes(refused), names)
     if request.origin.kind == "git":
         return replace(planned, obstacles=(obstacle,))
     options = format_allow_unsafe([*request.allow_unsafe, *obstacle.workloads])
@@ -65,6 +94,64 @@ async def review_unsafe_changes(
     rows = build_obstacle_rows([obstacle])
     plan = replace(planned.plan, view=replace(planned.plan.view, obstacles=rows))
     return replace(planned, plan=plan)
+
+
+def _list_repaired_workloads(state: State, origin: DeployTrigger) -> Collection[str]:
+    """Return the workloads whose lost image a source builds again from its running commit."""
+    source = state.sources.get(origin.source) if origin.kind == "git" else None
+    if source is None or source.redeploy_index or find_live_commit(state, source) != origin.commit:
+        return ()
+    return find_workloads_without_image(state, source.name).keys()
+
+
+async def _review_images(
+    planned: PlannedDeploy,
+    diffs: Sequence[ServiceDiff],
+    request: DeployRequest,
+    dependencies: AdmissionDependencies,
+) -> tuple[list[UnsafeChange], PlannedDeploy]:
+    """Return the uncovered `VOLUME` directories that a deploy introduces, and its plan with the
+    checks for the images that cannot be read yet.
+    """
+    state = planned.state
+    unseal = None if request.is_untrusted else dependencies.unseal
+    read = partial(dependencies.image_volumes.volumes_by_service, state=state, unseal=unseal)
+    images = [
+        (diff.spec, diff.digest) for diff in diffs if diff.spec and diff.action != "unchanged"
+    ]
+    declared = await read(images)
+    doubtful = [
+        spec
+        for spec, _ in images
+        if spec.name not in declared or list_data_directories(spec, declared[spec.name])
+    ]
+    running = {spec.name: old for spec in doubtful if (old := state.live_spec(spec.name))}
+    declared_before = await read(
+        [(old, live_revision_image_digest(state, name)) for name, old in running.items()]
+    )
+    changes: list[UnsafeChange] = []
+    checks = {}
+    for spec in doubtful:
+        directories = declared.get(spec.name)
+        tolerated = []
+        if old := running.get(spec.name):
+            # If the old image is unknown, the service may already run with these directories.
+            before = declared_before.get(spec.name, directories)
+            if before is None:
+                continue
+            tolerated = list_data_directories(old, before)
+            # The refusal of a dropped volume has the better advice for its directory.
+            dropped = list_abandoned_volumes(Replacement(old, spec), diffs, state)
+            tolerated += [volume.path for volume in dropped]
+        if directories is not None:
+            changes += find_uncovered_volumes(spec, directories, tolerated, state)
+        elif not _is_allowed(spec, request.allow_unsafe):
+            checks[spec.name] = tuple(tolerated)
+    checked = tuple(
+        replace(change, tolerated_image_volumes=checks.get(change.service))
+        for change in planned.plan.changes
+    )
+    return changes, replace(planned, plan=replace(planned.plan, changes=checked))
 
 
 def _find_takeovers(intent: DeployIntent) -> Iterator[UnsafeChange]:
@@ -92,12 +179,6 @@ def _find_hidden_variables(intent: DeployIntent) -> Iterator[UnsafeChange]:
 
 def _is_allowed(workload: Workload, allowed: Sequence[str]) -> bool:
     return workload.name in allowed or workload.name_in_manifest in allowed
-
-
-def _make_obstacle(changes: Sequence[UnsafeChange]) -> Obstacle:
-    """Return one obstacle for all changes, so that no message omits what its command allows."""
-    text = ". ".join(dict.fromkeys(change.describe() for change in changes))
-    return make_unsafe_obstacle(text, [change.workload.name for change in changes])
 
 
 def _add_warnings(planned: PlannedDeploy, texts: Sequence[str]) -> PlannedDeploy:

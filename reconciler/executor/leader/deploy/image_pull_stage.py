@@ -16,6 +16,7 @@ from reconciler.executor.leader.deploy.stage_context import (
     DeployContext,
     DeployFailedError,
 )
+from reconciler.executor.leader.image_volumes import review_pulled_images
 from reconciler.executor.leader.suspect_nodes import MAX_FAILED_NODES
 from reconciler.executor.rpc.messages import PullReport
 from reconciler.fsm import commands as c
@@ -37,6 +38,8 @@ class ImagePullStage(msgspec.Struct, frozen=True):
     ctx: DeployContext
     _health_blocks: dict[str, str] = msgspec.field(default_factory=dict)
     """The `HEALTHCHECK` of each pulled image as a `health` block or "", by digest."""
+    _volumes: dict[str, tuple[str, ...]] = msgspec.field(default_factory=dict)
+    """The `VOLUME` paths of each pulled image, by digest."""
     _failed_nodes: dict[str, set[str]] = msgspec.field(default_factory=dict)
     """The nodes whose last pull has failed, by digest."""
     _moved: list[Allocation] = msgspec.field(default_factory=list)
@@ -46,7 +49,10 @@ class ImagePullStage(msgspec.Struct, frozen=True):
 
     async def run(self) -> None:
         """Pull all images of the deploy. Raises DeployFailedError inside an exception group."""
-        pulled = set(self.ctx.current_deploy_record.pulled)
+        deploy = self.ctx.current_deploy_record
+        has_checks = any(change.tolerated_image_volumes is not None for change in deploy.changes)
+        # A previous leader has not recorded what the images declare, so the nodes are asked again.
+        pulled = set() if has_checks and not deploy.pulls_done else set(deploy.pulled)
         allocs = [
             alloc
             for alloc in self.ctx.ledger.state.allocs_of_deploy(self.ctx.deploy_id)
@@ -59,6 +65,9 @@ class ImagePullStage(msgspec.Struct, frozen=True):
             # Try each new node once, or the retries would multiply during a registry outage.
             last_records = await self._pull_in_parallel(allocs, 1)
         if not self.ctx.current_deploy_record.pulls_done:
+            state = self.ctx.ledger.state
+            if refusal := review_pulled_images(state, state.deploys[deploy.id], self._volumes):
+                raise DeployFailedError(refusal)
             last_records += self._warn_about_unused_health_checks()
             last_records.append(c.FinishPulls(self.ctx.deploy_id))
         await self.ctx.try_propose_commands(*last_records)
@@ -122,6 +131,7 @@ class ImagePullStage(msgspec.Struct, frozen=True):
             if report.state == "done":
                 failed_nodes.discard(alloc.node)
                 self._health_blocks[alloc.digest] = report.health_block
+                self._volumes[alloc.digest] = report.volumes
                 if (alloc.image, alloc.node) in self.ctx.current_deploy_record.pulled:
                     break
                 return [c.RecordPull(self.ctx.deploy_id, alloc.image, alloc.node, report.cached)]

@@ -8,7 +8,7 @@ from pathlib import PurePosixPath
 
 import msgspec
 
-from reconciler.executor.containerd.file_kinds import DISPOSABLE_DIRECTORY_RE
+from reconciler.executor.containerd.file_kinds import is_disposable_directory
 from reconciler.executor.containerd.rescue_record import MAX_NAMED_FILES, Rescue
 from reconciler.executor.leader.agent_connections import AgentPool
 from reconciler.executor.leader.deploy_warnings import add_lasting_warning
@@ -69,9 +69,7 @@ def is_orphan_disposable(path: str, spec: ServiceSpec | None) -> bool:
     """Return True if orphaned data need not survive: the manifest says so, or rescues ignore its
     path, as they do `/tmp`.
     """
-    directories = (path, *map(str, PurePosixPath(path).parents))
-    is_ignored = any(map(DISPOSABLE_DIRECTORY_RE.fullmatch, directories))
-    return is_ignored or _is_path_disposable(path, spec)
+    return is_disposable_directory(path) or _is_path_disposable(path, spec)
 
 
 def find_expiry_ms(data: Rescue | OrphanedVolumeReport, spec: ServiceSpec | None) -> int | None:

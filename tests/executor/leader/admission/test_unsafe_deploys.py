@@ -172,3 +172,47 @@ async def test_other_changes_of_a_database_image_are_not_refused(
 ) -> None:
     await harness.deploy(old)
     assert [service.action for service in (await harness.admit(new)).view.services] == ["update"]
+
+
+def push_image(harness: AdmissionHarness, name: str, *directories: str) -> str:
+    harness.push(name, name, Volumes={path: {} for path in directories})
+    return f"{harness.host}/{name}:v1"
+
+
+@pytest.mark.parametrize("project", ["", 'project = "shop"\n'])
+async def test_new_service_with_an_uncovered_volume_is_refused_and_both_lines_fix_it(
+    harness: AdmissionHarness, project: str
+) -> None:
+    image = push_image(harness, "stores", "/var/lib/db", "/tmp/work", "/var/log/db", "/run")
+    refusal = await expect_refusal(harness, project + service_manifest("db", image))
+    assert refusal.count("the image stores data") == 1
+    disposal = re.search(r"disposable_paths = \[.*?\]", refusal)[0]
+    for line in (find_volume_line(refusal), disposal, 'tmpfs = ["/var/lib"]'):
+        assert not (
+            await harness.admit(project + service_manifest("db", image, line))
+        ).start.warnings
+
+
+async def test_service_that_runs_with_an_uncovered_volume_is_refused_only_for_another(
+    harness: AdmissionHarness,
+) -> None:
+    old, same, more = (
+        push_image(harness, "cache-old", "/data"),
+        push_image(harness, "cache-same", "/data"),
+        push_image(harness, "cache-more", "/data", "/queue"),
+    )
+    await harness.deploy(service_manifest(image=old), allow_unsafe=("web",))
+    assert not (await harness.deploy(service_manifest(image=same))).start.warnings
+    assert not (await harness.restart("web", origin=DeployTrigger(kind="restart"))).start.warnings
+    refusal = await expect_refusal(harness, service_manifest(image=more))
+    assert ("/queue" in refusal, "/data" in refusal) == (True, False)
+
+
+async def test_volume_that_leaves_the_images_directory_is_refused_with_one_advice(
+    harness: AdmissionHarness,
+) -> None:
+    image = push_image(harness, "moved", "/data")
+    await harness.deploy(service_manifest(image=image, extra=volume("data")))
+    moved = service_manifest(image=image, extra=volume("data", "/date"))
+    assert "stores data in /data" in await expect_refusal(harness, moved)
+    assert (await expect_refusal(harness, service_manifest(image=image))).count('volume "') == 1

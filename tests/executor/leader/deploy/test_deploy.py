@@ -36,22 +36,6 @@ async def test_first_deploy_reports_every_step_and_succeeds(tmp_path: Path) -> N
         assert len(w.containers()) == 3
 
 
-async def test_deploy_warns_once_about_data_without_a_volume(tmp_path: Path) -> None:
-    async with virtual_time_world(tmp_path) as w:
-        for node in w.nodes.values():
-            node.runtime.declared = ("/data",)
-        deploy = await w.deploy(service("cache", replicas=3), service("web", tmpfs=("/data",)))
-        await w.has_ended(deploy)
-        warnings = [
-            e.to_wire_format()["message"]
-            for e in w.ledger.state.deploy_events[deploy]
-            if e.to_wire_format().get("phase") == "warning"
-        ]
-        assert [text[:51] for text in warnings] == [
-            "cache: the image stores data in /data, which is not"
-        ]
-
-
 async def test_deploy_event_ids_are_unique(tmp_path: Path) -> None:
     async with virtual_time_world(tmp_path) as w:
         deploy = await w.deploy(service("web", replicas=3))
