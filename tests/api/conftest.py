@@ -10,7 +10,7 @@ import httpx
 import pytest
 
 from reconciler.executor.leader import cluster_backup
-from tests.api.cluster import ApiTestCluster, running_cluster, upgrade_node_format
+from tests.api.cluster import ApiTestCluster, running_cluster
 
 
 @pytest.fixture
@@ -30,7 +30,6 @@ async def two_nodes() -> AsyncIterator[ApiTestCluster]:
 async def empty_cluster() -> AsyncIterator[ApiTestCluster]:
     """Yield a second, empty cluster to restore a backup into."""
     async with running_cluster() as running:
-        await upgrade_node_format(running.nodes[0].ledger)
         yield running
 
 

@@ -11,12 +11,7 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Revision, Service
 from reconciler.language.spec import ListenPortSpec, Route
-from tests.api.cluster import (
-    ApiTestCluster,
-    complete_deploy,
-    make_service_spec,
-    upgrade_node_format,
-)
+from tests.api.cluster import ApiTestCluster, complete_deploy, make_service_spec
 from tests.edge.hosts import FakePublicCa
 
 TEXT_HEADERS = {"content-type": "text/plain"}
@@ -265,7 +260,6 @@ async def test_routes_are_listed_with_url_and_address(
 async def test_route_with_custom_certificate_shows_its_name_and_expiry(
     cluster: ApiTestCluster, api: httpx.AsyncClient
 ) -> None:
-    await upgrade_node_format(cluster.nodes[0].ledger)
     app = FakePublicCa().issue("app.example.com")
     for name, value in (("app.crt", app.chain), ("app.key", app.key)):
         assert (await api.put(f"/v1/secrets/{name}", json={"value": value})).status_code == 200

@@ -7,7 +7,7 @@ import pytest
 from reconciler.fsm import commands as c
 from reconciler.ledger.replicated_state import ProposalRejectedError
 from reconciler.versioned_structs import FORMAT
-from tests.api.cluster import ApiTestCluster, running_cluster, upgrade_node_format
+from tests.api.cluster import ApiTestCluster, running_cluster
 
 
 @pytest.mark.parametrize("kind", ["secrets", "tokens", "sources", "nodes"])
@@ -45,7 +45,6 @@ async def test_loser_of_two_deletes_gets_404(kind: str, monkeypatch: pytest.Monk
 async def test_command_on_a_missing_resource_is_404(
     cluster: ApiTestCluster, command: c.AnyCommand
 ) -> None:
-    await upgrade_node_format(cluster.nodes[0].ledger)
     with pytest.raises(ProposalRejectedError) as rejected:
         await cluster.nodes[0].ledger.propose_command(command)
     assert rejected.value.status == 404

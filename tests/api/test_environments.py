@@ -3,19 +3,13 @@
 from __future__ import annotations
 
 import httpx
-import pytest
 
 from reconciler.fsm.commands import BeginPreview
 from reconciler.fsm.state_records import Preview, Source
-from tests.api.cluster import ApiTestCluster, upgrade_node_format
+from tests.api.cluster import ApiTestCluster
 
 URL = "https://git.test/shop.git"
 STAGING = {"name": "shop-staging", "url": URL, "environment": "staging"}
-
-
-@pytest.fixture(autouse=True)
-async def upgraded_cluster(cluster: ApiTestCluster) -> None:
-    await upgrade_node_format(cluster.nodes[0].ledger)
 
 
 async def test_settings_are_normalized_and_present_only_for_an_environment(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import httpx
 import pytest
+from msgspec.structs import replace
 
 from tests.api.admission_cluster import (
     MODULE_EVENT_LOOP,
@@ -12,7 +13,6 @@ from tests.api.admission_cluster import (
     admission_cluster,
     parser_pool,
 )
-from tests.api.cluster import upgrade_node_format
 
 __all__ = ["admission_cluster", "parser_pool"]
 pytestmark = [MODULE_EVENT_LOOP, pytest.mark.slow]
@@ -30,7 +30,6 @@ async def deploy_with_key(api: httpx.AsyncClient, text: str, query: str = "") ->
 async def test_two_callers_with_the_same_key_start_separate_deploys(
     admission_cluster: AdmissionCluster,
 ) -> None:
-    await upgrade_node_format(admission_cluster.cluster.nodes[0].ledger)
     assert (
         await admission_cluster.deploy(WEB)
     ).status_code == 202  # has no key, so no later request matches it
@@ -44,7 +43,6 @@ async def test_two_callers_with_the_same_key_start_separate_deploys(
 async def test_different_request_with_the_same_key_is_422(
     admission_cluster: AdmissionCluster, subtests: pytest.Subtests
 ) -> None:
-    await upgrade_node_format(admission_cluster.cluster.nodes[0].ledger)
     api = admission_cluster.api
     first = await deploy_with_key(api, WEB)
     await admission_cluster.finish_deploy(first.json()["id"])
@@ -92,19 +90,15 @@ async def test_different_request_with_the_same_key_is_422(
 async def test_repeated_request_finds_its_deploy_after_an_upgrade(
     admission_cluster: AdmissionCluster,
 ) -> None:
-    """Before the upgrade, while an older node may be the leader, the log stores the caller's key
-    unqualified.
-    """
+    """Before 0.5.0, the log stored the caller's key unqualified."""
     ledger, own_client = (
         admission_cluster.cluster.nodes[0].ledger,
         await admission_cluster.client_with_token(role="deploy"),
     )
-    (node,) = ledger.state.nodes.values()
-    assert node.format < 5
     first = await deploy_with_key(own_client, WEB)
-    assert ledger.state.deploys[first.json()["id"]].key == "run-42"
     await admission_cluster.finish_deploy(first.json()["id"])
-    await upgrade_node_format(ledger)
+    stored = ledger.state.deploys[first.json()["id"]]
+    ledger.state.deploys[stored.id] = replace(stored, key="run-42")
     assert (await deploy_with_key(own_client, WEB)).json()["id"] == first.json()["id"]
     other_response = await deploy_with_key(
         await admission_cluster.client_with_token(role="deploy"), WEB

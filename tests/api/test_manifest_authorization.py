@@ -29,7 +29,6 @@ from tests.api.admission_cluster import (
     admission_cluster,
     parser_pool,
 )
-from tests.api.cluster import upgrade_node_format
 
 __all__ = ["admission_cluster", "parser_pool"]
 pytestmark = MODULE_EVENT_LOOP
@@ -72,7 +71,6 @@ async def post_manifest(api: httpx.AsyncClient, text: str, call: str = "plan") -
 
 async def deploy_both_services(admits: AdmissionCluster) -> httpx.AsyncClient:
     """Deploy `yours` and `mine`, and return a client whose token is limited to `mine`."""
-    await upgrade_node_format(admits.cluster.nodes[0].ledger)
     for name in ("db.url", "ghcr", "mine.key"):
         await admits.set_secret(name)
     await admits.set_secret("logins", "joe:password")
@@ -240,7 +238,6 @@ async def test_scoped_token_can_only_use_cluster_images_of_its_services(
 async def test_secret_is_only_sent_to_registries_approved_by_an_admin(
     admission_cluster: AdmissionCluster,
 ) -> None:
-    await upgrade_node_format(admission_cluster.cluster.nodes[0].ledger)
     for name in ("ghcr", "old"):
         await admission_cluster.set_secret(name)
 

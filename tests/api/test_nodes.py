@@ -28,7 +28,6 @@ from tests.api.cluster import (
     complete_deploy,
     iter_events,
     running_cluster,
-    upgrade_node_format,
 )
 from tests.api.helpers import move_allocation
 
@@ -113,7 +112,6 @@ async def test_removing_node_with_allocations_is_409_and_names_them(
 async def test_encryption_between_machines_can_be_enabled_and_disabled(
     cluster: ApiTestCluster, api: httpx.AsyncClient
 ) -> None:
-    await upgrade_node_format(cluster.nodes[0].ledger)
     assert (await api.post("/v1/encryption")).status_code == 409  # all are on one machine
     assert "encryption" not in (await api.get("/v1/status")).json()
     await cluster.nodes[0].ledger.propose_command(

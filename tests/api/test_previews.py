@@ -16,9 +16,8 @@ PREVIEWS_PATH = "/v1/sources/shop/previews"
 
 
 @pytest.fixture
-async def shop_source(cluster: ApiTestCluster, api: httpx.AsyncClient) -> None:
+async def shop_source(api: httpx.AsyncClient) -> None:
     """Add the source `shop`, without previews."""
-    await upgrade_node_format(cluster.nodes[0].ledger)
     await api.post("/v1/sources", json={"name": "shop", "url": "https://git.test/shop.git"})
 
 
@@ -90,9 +89,8 @@ async def test_two_sources_cannot_share_a_preview_host(api: httpx.AsyncClient) -
 
 
 async def test_push_to_any_branch_triggers_a_poll_if_previews_are_enabled(
-    cluster: ApiTestCluster, api: httpx.AsyncClient
+    api: httpx.AsyncClient,
 ) -> None:
-    await upgrade_node_format(cluster.nodes[0].ledger)
     secret, body = await add_source(api), b'{"ref": "refs/heads/other"}'
     for triggers_poll in (False, True):
         response = await api.post(
@@ -174,7 +172,6 @@ async def copy_data_into_preview(cluster: ApiTestCluster) -> None:
 async def test_copies_need_a_password_that_stays_as_long_as_they_do(
     cluster: ApiTestCluster, api: httpx.AsyncClient, owner: str
 ) -> None:
-    await upgrade_node_format(cluster.nodes[0].ledger)
     await api.put("/v1/secrets/team", json={"value": "joe:pw"})
     source = {"name": "shop", "url": "https://git.test/shop.git", "environment": "staging"}
     added = await api.post("/v1/sources", json=source | {"environment_host": "s.example.com"})

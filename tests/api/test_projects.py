@@ -21,7 +21,6 @@ from tests.api.admission_cluster import (
     admission_cluster,
     parser_pool,
 )
-from tests.api.cluster import upgrade_node_format
 
 __all__ = ["admission_cluster", "parser_pool"]
 pytestmark = [MODULE_EVENT_LOOP, pytest.mark.slow]
@@ -41,7 +40,6 @@ task "job" {{ image = "r.test/job:1" }}
 
 
 async def deploy_two_projects(cluster: AdmissionCluster) -> None:
-    await upgrade_node_format(cluster.cluster.nodes[0].ledger)
     for project in ("photos", "my-photos"):
         await cluster.set_secret(f"key-{project}")
         response = await cluster.deploy(make_manifest(project))

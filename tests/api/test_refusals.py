@@ -28,14 +28,7 @@ from reconciler.executor.storage.image_store import PushedImageStore
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import PreviewSettings, Source
 from reconciler.git.sources.preview_decisions import make_commit_preview_command
-from tests.api.cluster import (
-    CLUSTER_KEY,
-    TOKENS,
-    ApiTestCluster,
-    complete_deploy,
-    running_cluster,
-    upgrade_node_format,
-)
+from tests.api.cluster import CLUSTER_KEY, TOKENS, ApiTestCluster, complete_deploy, running_cluster
 from tests.executor.world import world
 from tests.images.build import build_image, digest_of
 
@@ -62,7 +55,6 @@ async def test_drill_refuses_calls_with_outside_effects(
     cluster: ApiTestCluster, api: httpx.AsyncClient
 ) -> None:
     node = cluster.nodes[0]
-    await upgrade_node_format(node.ledger)
     await node.ledger.propose_command(c.BeginDrill())
     before = node.state
     for call in CALLS_WITH_OUTSIDE_EFFECTS:
@@ -75,7 +67,6 @@ async def test_drill_refuses_calls_with_outside_effects(
 async def test_forge_token_is_not_removed_while_a_gate_reads_checks(
     cluster: ApiTestCluster, api: httpx.AsyncClient
 ) -> None:
-    await upgrade_node_format(cluster.nodes[0].ledger)
     await api.put("/v1/secrets/token", json={"value": "t0ken"})
     forge = {"secret_ref": "token", "kind": "gitea"}
     source = {"name": "app", "url": "https://git.test/team/app.git", "forge": forge}
@@ -106,7 +97,6 @@ async def test_request_that_does_not_apply_to_its_source_is_refused(
 ) -> None:
     node = cluster.nodes[0]
     source = Source(name="app", url="https://git.test/team/app.git", branch="main")
-    await upgrade_node_format(node.ledger)
     for command in (
         c.PutSource(source),
         c.SetPreviews("app", PreviewSettings(host="p.test")),
@@ -196,8 +186,6 @@ async def test_invalid_registry_request_stores_no_image(
     cluster: ApiTestCluster, registry: httpx.AsyncClient
 ) -> None:
     image = build_image([], {"Cmd": ["/x"]})
-    assert "older version" in (await registry.get(f"/v2/web/referrers/{image.digest}")).text
-    await upgrade_node_format(cluster.nodes[0].ledger)
     registry.headers["content-type"] = image.media_type
     for method, path, body, reason in (
         ("PUT", f"web/manifests/{digest_of(b'other')}", image.manifest, "manifest has digest"),

@@ -18,7 +18,7 @@ from reconciler.errors import Unavailable
 from reconciler.executor.agent.logs import LogStore
 from reconciler.executor.agent.replaced_logs import RETENTION_MS, ReplacedLogs
 from reconciler.fsm import commands as c
-from tests.api.cluster import ApiTestCluster, complete_deploy, parse_events, upgrade_node_format
+from tests.api.cluster import ApiTestCluster, complete_deploy, parse_events
 from tests.fsm.machine import make_cluster, make_service
 
 DAY_MS = 24 * 3600 * 1000
@@ -42,7 +42,6 @@ async def test_search_finds_a_container_that_has_left_the_state(
     cluster: ApiTestCluster, api: httpx.AsyncClient, store: LogStore
 ) -> None:
     node = cluster.nodes[0]
-    await upgrade_node_format(node.ledger)
     await complete_deploy(cluster)
     (old,) = node.state.active_allocs_of_service("web")
     create_log(store, old.id)

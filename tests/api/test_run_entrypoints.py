@@ -10,7 +10,6 @@ from tests.api.admission_cluster import (
     admission_cluster,
     parser_pool,
 )
-from tests.api.cluster import upgrade_node_format
 
 __all__ = ["admission_cluster", "parser_pool"]
 pytestmark = MODULE_EVENT_LOOP
@@ -26,7 +25,6 @@ task "job" { image = "r.test/a:1"; cpu = 0.05; entrypoint = ["sh", "-c", "job"];
 @pytest.mark.slow
 async def test_command_reaches_a_program_that_runs_it(admission_cluster: AdmissionCluster) -> None:
     node = admission_cluster.cluster.nodes[0]
-    await upgrade_node_format(node.ledger)
     assert (await admission_cluster.deploy(MANIFEST)).status_code == 202
     for body, expected in (
         ({"task": "web", "command": ["ls"]}, (None, ("ls",))),
@@ -46,7 +44,6 @@ async def test_command_reaches_a_program_that_runs_it(admission_cluster: Admissi
 @pytest.mark.slow
 async def test_user_applies_only_to_its_run(admission_cluster: AdmissionCluster) -> None:
     node = admission_cluster.cluster.nodes[0]
-    await upgrade_node_format(node.ledger)
     await admission_cluster.deploy(MANIFEST)
     users = []
     for body in ({"task": "web", "command": ["id"], "user": "git"}, {"task": "job", "user": "1:2"}):
@@ -60,7 +57,6 @@ async def test_user_applies_only_to_its_run(admission_cluster: AdmissionCluster)
 async def test_token_without_exec_cannot_replace_the_entrypoint_or_the_user(
     admission_cluster: AdmissionCluster,
 ) -> None:
-    await upgrade_node_format(admission_cluster.cluster.nodes[0].ledger)
     await admission_cluster.deploy(MANIFEST)
     api = await admission_cluster.client_with_token(role="deploy", without=["exec"])
     assert (await api.post("/v1/tasks/spawn", json={"task": "job"})).status_code == 201

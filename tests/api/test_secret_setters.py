@@ -5,14 +5,13 @@ from __future__ import annotations
 import httpx
 import pytest
 
-from tests.api.cluster import ApiTestCluster, upgrade_node_format
+from tests.api.cluster import ApiTestCluster
 
 
 @pytest.mark.parametrize("role", ["deploy", "read"])
 async def test_token_sets_application_secrets_and_cannot_read_or_redirect_them(
     cluster: ApiTestCluster, api: httpx.AsyncClient, role: str
 ) -> None:
-    await upgrade_node_format(cluster.nodes[0].ledger)
     await api.put("/v1/secrets/git.token", json={"value": "t0ken"})
     source = {"name": "app", "url": "https://git.test/app.git", "secret_ref": "git.token"}
     assert (await api.post("/v1/sources", json=source)).status_code == 201

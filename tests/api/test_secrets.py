@@ -10,7 +10,7 @@ import httpx
 import pytest
 
 from reconciler.fsm.secret_encryption import decrypt_secret_value
-from tests.api.cluster import CLUSTER_KEY, ApiTestCluster, complete_deploy, upgrade_node_format
+from tests.api.cluster import CLUSTER_KEY, ApiTestCluster, complete_deploy
 
 SECRET_VALUE = "postgres://u:hunter2@db/x"
 
@@ -91,10 +91,7 @@ async def test_deleting_secret_in_use_is_409_and_names_the_services(
     assert (await api.delete("/v1/secrets/free")).status_code == 404
 
 
-async def test_secret_used_as_forge_token_cannot_be_deleted(
-    cluster: ApiTestCluster, api: httpx.AsyncClient
-) -> None:
-    await upgrade_node_format(cluster.nodes[0].ledger)
+async def test_secret_used_as_forge_token_cannot_be_deleted(api: httpx.AsyncClient) -> None:
     await api.put("/v1/secrets/forge", json={"value": SECRET_VALUE})
     created = await api.post(
         "/v1/sources",

@@ -15,14 +15,13 @@ from reconciler.fsm.source_settings import SOURCE_SETTINGS
 from reconciler.fsm.state_records import Preview, Source
 from reconciler.git.sources.preview_decisions import make_commit_preview_command
 from reconciler.versioned_structs import copy_shared_fields
-from tests.api.cluster import ApiTestCluster, upgrade_node_format
+from tests.api.cluster import ApiTestCluster
 
 URL = "https://git.test/team/app.git"
 
 
 @pytest.fixture
-async def admin(cluster: ApiTestCluster, api: httpx.AsyncClient) -> httpx.AsyncClient:
-    await upgrade_node_format(cluster.nodes[0].ledger)
+async def admin(api: httpx.AsyncClient) -> httpx.AsyncClient:
     await api.put("/v1/secrets/token", json={"value": "t0ken"})
     return api
 

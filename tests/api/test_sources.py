@@ -6,7 +6,7 @@ import httpx
 import pytest
 
 from reconciler.plan.releases.sync_requests import SyncOptions
-from tests.api.cluster import ApiTestCluster, upgrade_node_format
+from tests.api.cluster import ApiTestCluster
 from tests.support.fake_forge import FakeForge
 
 SOURCE_BODY = {
@@ -176,9 +176,7 @@ async def test_source_plan_for_a_branch_changes_nothing(
     assert cluster.nodes[0].state.index == index
 
 
-async def test_source_can_be_suspended_and_resumed(
-    cluster: ApiTestCluster, api: httpx.AsyncClient
-) -> None:
+async def test_source_can_be_suspended_and_resumed(api: httpx.AsyncClient) -> None:
     await api.post("/v1/sources", json=SOURCE_BODY)
     for action, status in (("suspend", "suspended"), ("resume", "waiting")):
         response = await api.post(f"/v1/sources/shop/{action}")
@@ -188,9 +186,8 @@ async def test_source_can_be_suspended_and_resumed(
 
 
 async def test_source_plan_can_be_posted_as_a_commit_status(
-    cluster: ApiTestCluster, api: httpx.AsyncClient, forge: FakeForge
+    api: httpx.AsyncClient, forge: FakeForge
 ) -> None:
-    await upgrade_node_format(cluster.nodes[0].ledger)
     assert (await api.post("/v1/sources", json=SOURCE_BODY)).status_code == 201
     rejected = await api.post("/v1/sources/shop/plan?post=true")
     assert (rejected.status_code, "--forge-token" in rejected.json()["hint"]) == (422, True)
@@ -223,7 +220,6 @@ async def test_source_plan_can_be_posted_as_a_commit_status(
 async def test_hosted_repository_gets_the_requested_object_format(
     cluster: ApiTestCluster, api: httpx.AsyncClient
 ) -> None:
-    await upgrade_node_format(cluster.nodes[0].ledger)
     body = {"name": "app", "url": "mill://app", "object_format": "sha256"}
     assert (await api.post("/v1/sources", json=body)).status_code == 201
     assert cluster.nodes[0].state.repositories["app"].object_format == "sha256"

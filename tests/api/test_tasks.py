@@ -12,7 +12,7 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import DeployTrigger, TaskChange
 from reconciler.language.spec import TaskSpec, encode_canonical_spec, spec_hash
 from reconciler.ledger.replicated_state import Ledger
-from tests.api.cluster import TOKENS, ApiTestCluster, upgrade_node_format
+from tests.api.cluster import TOKENS, ApiTestCluster
 
 REPORT_TASK = TaskSpec(
     name="report", image="registry.test/report:v1", schedule="0 7 * * *", command=("rake", "report")
@@ -21,7 +21,6 @@ DIGEST = "sha256:" + "a" * 64
 
 
 async def _deploy_task(ledger: Ledger, spec: TaskSpec = REPORT_TASK) -> None:
-    await upgrade_node_format(ledger)
     key = spec_hash(spec)
     await ledger.propose_command(c.StoreSpec(key, 0, 1, encode_canonical_spec(spec), kind="task"))
     index = await ledger.propose_command(

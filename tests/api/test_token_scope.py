@@ -15,7 +15,6 @@ from tests.api.admission_cluster import (
     admission_cluster,
     parser_pool,
 )
-from tests.api.cluster import upgrade_node_format
 from tests.api.preview_shop import IMAGE, Shop, shop
 
 __all__ = ["admission_cluster", "parser_pool", "shop"]
@@ -126,7 +125,6 @@ async def test_project_token_takes_no_path_of_another_stacks_host(shop: Shop) ->
 async def test_project_token_takes_no_host_that_another_stack_is_deploying(
     admission_cluster: AdmissionCluster,
 ) -> None:
-    await upgrade_node_format(admission_cluster.cluster.nodes[0].ledger)
     text = service("bank", route("bank.test"))
     await admission_cluster.api.post("/v1/deploy?detach=true", content=text, headers=TEXT_HEADERS)
     api = await admission_cluster.client_with_token(role="deploy", project="photos")
@@ -137,7 +135,6 @@ async def test_project_token_takes_no_host_that_another_stack_is_deploying(
 async def test_project_token_cancels_a_deploy_of_its_project(
     admission_cluster: AdmissionCluster,
 ) -> None:
-    await upgrade_node_format(admission_cluster.cluster.nodes[0].ledger)
     api = await admission_cluster.client_with_token(role="deploy", project="photos")
     text = PHOTOS + service("app")
     started = await api.post("/v1/deploy?detach=true", content=text, headers=TEXT_HEADERS)

@@ -14,12 +14,10 @@ from reconciler.api.client import Client
 from reconciler.api.client.connection import RequestRejectedError
 from reconciler.api.token_formats import derive_root_token, parse_join_token
 from reconciler.api.types.tokens import CreateTokenRequest
-from reconciler.fsm import commands as c
 from reconciler.fsm.codec import encode_state_snapshot
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployTrigger
 from reconciler.pki.certificates import certificate_fingerprint
-from reconciler.versioned_structs import FORMAT
 from tests.api.cluster import CLUSTER_KEY, TOKENS, ApiTestCluster, complete_deploy
 
 TEXT_HEADERS = {"content-type": "text/plain"}
@@ -247,9 +245,6 @@ async def test_token_without_a_permission_can_neither_use_nor_grant_it(
     two_nodes: ApiTestCluster,
 ) -> None:
     api = two_nodes.client()
-    early = await api.post("/v1/tokens", json={"role": "admin", "without": ["exec"]})
-    assert (early.status_code, "node-1" in early.text) == (409, True), "older nodes would let it in"
-    await upgrade_all_nodes(two_nodes)
     await complete_deploy(two_nodes)
     (alloc,) = two_nodes.nodes[0].state.allocations
     await api.put("/v1/secrets/db", json={"value": "hunter2"})
@@ -269,22 +264,6 @@ async def test_token_without_a_permission_can_neither_use_nor_grant_it(
     assert (
         await api.post("/v1/tokens", json={"role": "read", "without": ["exec"]})
     ).status_code == 422
-
-
-async def upgrade_all_nodes(cluster: ApiTestCluster) -> None:
-    """Register every node with the current format version."""
-    for node in list(cluster.nodes[0].state.nodes.values()):
-        await cluster.nodes[0].ledger.propose_command(
-            c.RegisterNode(
-                name=node.name,
-                number=node.number,
-                api=node.api,
-                agent=node.agent,
-                cpu_milli=node.cpu_milli,
-                memory_bytes=node.memory_bytes,
-                format=FORMAT,
-            )
-        )
 
 
 async def test_unknown_token_is_503_only_until_the_node_has_its_state(

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import DeployTrigger, ServiceChange, Source, SourceDeployHold
-from tests.api.cluster import ApiTestCluster, complete_deploy, upgrade_node_format
+from tests.api.cluster import ApiTestCluster, complete_deploy
 
 GOOD_COMMIT, BAD_COMMIT = "a" * 40, "b" * 40
 
@@ -32,7 +32,6 @@ async def deploy_new_digest(
 
 
 async def deploy_two_commits(cluster: ApiTestCluster) -> None:
-    await upgrade_node_format(cluster.nodes[0].ledger)
     await complete_deploy(cluster)
     ledger = cluster.nodes[0].ledger
     await ledger.propose_command(c.PutSource(Source(name="shop", url="file:///shop")))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from tests.api.cluster import ApiTestCluster, upgrade_node_format
+from tests.api.cluster import ApiTestCluster
 from tests.cli.conftest import CliRunner
 
 ADD_STAGING = (
@@ -16,7 +16,6 @@ ADD_STAGING = (
 async def test_git_show_and_list_name_the_environment(
     mill: CliRunner, cluster: ApiTestCluster
 ) -> None:
-    await upgrade_node_format(cluster.nodes[0].ledger)
     assert (await mill.run_async(*ADD_STAGING, "--secrets", "smtp.*,registry")).code == 0
     lines = (await mill.run_async("git", "show", "shop-staging")).lines
     assert "  deploys to environment staging, at staging.example.com" in lines
@@ -27,7 +26,6 @@ async def test_git_show_and_list_name_the_environment(
 async def test_manual_deploy_uses_the_environment_or_deploys_nothing(
     mill: CliRunner, cluster: ApiTestCluster
 ) -> None:
-    await upgrade_node_format(cluster.nodes[0].ledger)
     await mill.run_async(*ADD_STAGING)
     deploy = ("deploy", str(mill.write("app.mill", "service web")), "--detach", "--environment")
     for arguments, hint in (
@@ -50,7 +48,6 @@ def test_empty_environment_name_and_seeding_all_volumes_are_rejected(offline: Cl
 async def test_git_set_changes_host_and_shared_secrets(
     mill: CliRunner, cluster: ApiTestCluster
 ) -> None:
-    await upgrade_node_format(cluster.nodes[0].ledger)
     await mill.run_async(*ADD_STAGING)
     options = ("--environment-host", "test.example.com", "--secrets", "npm,smtp")
     assert (await mill.run_async("git", "set", "shop-staging", *options)).code == 0
@@ -65,7 +62,6 @@ async def test_git_set_changes_host_and_shared_secrets(
 async def test_manual_deploy_sends_the_files_that_the_variables_of_the_environment_select(
     mill: CliRunner, cluster: ApiTestCluster
 ) -> None:
-    await upgrade_node_format(cluster.nodes[0].ledger)
     await mill.run_async(*ADD_STAGING)
     for size in ("small", "medium", "large"):
         mill.write(f"{size}.env", f"# {size}")

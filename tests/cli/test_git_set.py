@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from tests.api.cluster import ApiTestCluster, upgrade_node_format
+from tests.api.cluster import ApiTestCluster
 from tests.cli.conftest import CliRunner
 
 
@@ -34,7 +34,6 @@ async def test_git_previews_changes_only_the_given_options(mill: CliRunner) -> N
 async def test_services_and_hosts_limit_a_source_until_they_are_cleared(
     mill: CliRunner, cluster: ApiTestCluster
 ) -> None:
-    await upgrade_node_format(cluster.nodes[0].ledger)
     limits = ("--services", "*-photos,job", "--hosts", "photos.test")
     await mill.run_async("git", "add", "photos", "https://git.test/photos.git", *limits)
     source = cluster.nodes[0].state.sources["photos"]

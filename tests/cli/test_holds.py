@@ -6,7 +6,7 @@ import pytest
 
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm.state_records import DeployTrigger, SourceDeployHold
-from tests.api.cluster import ApiTestCluster, upgrade_node_format
+from tests.api.cluster import ApiTestCluster
 from tests.api.conftest import empty_cluster, fast_key_derivation
 from tests.cli.conftest import CliRunner
 from tests.cli.source_commits import GOOD_COMMIT, deploy_new_digest, deploy_two_commits
@@ -30,7 +30,6 @@ async def test_hold_survives_a_restore_and_the_first_resume(
     hold = cluster.nodes[0].state.sources["shop"].hold
     assert hold is not None
     assert (await mill.run_async("backup", "b")).code == 0
-    await upgrade_node_format(empty_cluster.nodes[0].ledger)
     mill.address = empty_cluster.nodes[0].url
     restored = await mill.run_async("restore", "b")
     assert restored.code == 0, restored.err

@@ -7,7 +7,7 @@ import json
 import pytest
 
 from reconciler.language.spec import ListenPortSpec, Route, TrafficSplitShare
-from tests.api.cluster import ApiTestCluster, complete_deploy, upgrade_node_format
+from tests.api.cluster import ApiTestCluster, complete_deploy
 from tests.cli.conftest import CliRunner
 
 
@@ -59,7 +59,6 @@ async def test_service_details_show_routes_revisions_and_last_deploy(
 async def test_routes_show_redirects_maintenance_and_traffic_splits(
     mill: CliRunner, cluster: ApiTestCluster
 ) -> None:
-    await upgrade_node_format(cluster.nodes[0].ledger)
     cluster.nodes[0].deploys.routes["web"] = (
         Route(host="a.example.com"),
         Route(host="b.example.com", redirect="example.com"),

@@ -21,7 +21,7 @@ from tests.api.admission_cluster import (
     admission_cluster,
     parser_pool,
 )
-from tests.api.cluster import TOKENS, WAIT_TIMEOUT_S, upgrade_node_format
+from tests.api.cluster import TOKENS, WAIT_TIMEOUT_S
 from tests.cli.conftest import CliRunner
 
 __all__ = ["admission_cluster", "parser_pool"]
@@ -41,7 +41,6 @@ FULL_NAMES = {"web": "web-shop", "report": "report-shop", "uploads": "uploads-sh
 @pytest_asyncio.fixture(loop_scope="module")
 async def mill(offline: CliRunner, admission_cluster: AdmissionCluster) -> CliRunner:
     """Return a CLI runner in the directory of project `shop`, which is deployed."""
-    await upgrade_node_format(admission_cluster.cluster.nodes[0].ledger)
     await deploy(admission_cluster, SHOP)
     offline.address = admission_cluster.cluster.nodes[0].url
     offline.write("app.mill", SHOP)

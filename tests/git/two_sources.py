@@ -8,7 +8,6 @@ from reconciler.executor.leader.admission.manifest_parser_pool import ParserPool
 from reconciler.git.reader.reader_fork_server import GitForkServer
 from reconciler.git.reader.repository_poller import RepositoryPoller
 from tests.api.admission_cluster import AdmissionCluster
-from tests.api.cluster import upgrade_node_format
 from tests.git.admitting_leader import AdmittingLeader, service_block
 from tests.git.git_fixtures import GitWorkTree
 
@@ -21,7 +20,6 @@ async def node(
     parser_pool: ParserPool,
     fork_server: GitForkServer,
 ) -> AsyncIterator[AdmittingLeader]:
-    await upgrade_node_format(admission_cluster.cluster.nodes[0].ledger)
     async with RepositoryPoller(fork_server=fork_server) as poller:
         yield AdmittingLeader(admission_cluster, parser_pool, poller)
 

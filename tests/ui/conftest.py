@@ -10,13 +10,7 @@ import pytest
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import DeployFailure, DeployTrigger, ReplicaSlot, ServiceChange
 from reconciler.language.spec import encode_canonical_spec, spec_hash
-from tests.api.cluster import (
-    TOKENS,
-    ApiTestCluster,
-    complete_deploy,
-    running_cluster,
-    upgrade_node_format,
-)
+from tests.api.cluster import TOKENS, ApiTestCluster, complete_deploy, running_cluster
 from tests.ui.browser import LOW_CPU_FLAGS, BrowserTab, launch_browser
 
 XSS_PAYLOAD = "<script>alert(1)</script>"
@@ -33,7 +27,6 @@ def chromium() -> Iterator[BrowserTab]:
 @pytest.fixture
 async def cluster() -> AsyncIterator[ApiTestCluster]:
     async with running_cluster() as test_cluster:
-        await upgrade_node_format(test_cluster.nodes[0].ledger)
         await complete_deploy(test_cluster)
         yield test_cluster
 

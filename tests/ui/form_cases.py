@@ -17,7 +17,7 @@ from reconciler.fsm.state_records import BackupSnapshot, HotfixComparison, Relea
 from reconciler.git.reader.reader_messages import CommitHistory, CommitManifests
 from reconciler.git.sources.hotfix_repositories import HotfixRepositories
 from tests.api.admission_cluster import AdmissionCluster
-from tests.api.cluster import CLUSTER_KEY, TOKENS, upgrade_node_format
+from tests.api.cluster import CLUSTER_KEY, TOKENS
 from tests.ui.gated_source import FIRST, SECOND, add_source, hold_at_gates
 from tests.ui.sample_cluster import SampleCluster
 
@@ -87,7 +87,6 @@ class FormCluster:
 
     async def prepare_calm_day(self) -> list[FormCase]:
         ledger, sample = self.node.ledger, self.sample
-        await upgrade_node_format(ledger)
         # No agent is connected, so jobs start and never end.
         backups = BackupOperations(
             ledger, cast(Any, None), "node-1", CLUSTER_KEY, os.urandom, lambda _: ""

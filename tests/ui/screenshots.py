@@ -8,7 +8,7 @@ from pathlib import Path
 from reconciler.executor.leader.admission.manifest_parser_pool import ParserPool
 from reconciler.versioned_structs import FORMAT
 from tests.api.admission_cluster import running_admission_cluster
-from tests.api.cluster import ApiTestCluster, upgrade_node_format
+from tests.api.cluster import ApiTestCluster
 from tests.ui.browser import launch_browser
 from tests.ui.sample_cluster import SampleCluster
 from tests.ui.sample_pipeline import SamplePipeline
@@ -20,7 +20,6 @@ async def take_pipeline_screenshot() -> None:
     pool = ParserPool()
     async with running_admission_cluster(pool) as admission:
         node, sample = admission.cluster.nodes[0], SamplePipeline(admission)
-        await upgrade_node_format(node.ledger)
         await sample.populate()
         await sample.roll_back()
         admission.cluster.clock.advance(240)

@@ -22,7 +22,7 @@ from tests.api.admission_cluster import (  # noqa: F401
     admission_cluster,
     parser_pool,
 )
-from tests.api.cluster import ApiTestCluster, upgrade_node_format
+from tests.api.cluster import ApiTestCluster
 from tests.support.fault_points import sample_points
 from tests.ui.browser import BrowserTab
 from tests.ui.conftest import XSS_PAYLOAD, record_failed_deploy, start_concurrent_deploy
@@ -92,7 +92,6 @@ async def test_pipeline_of_held_source_is_accessible_and_fits_a_phone(
     chromium: BrowserTab,
 ) -> None:
     node, sample = admission_cluster.cluster.nodes[0], SamplePipeline(admission_cluster)
-    await upgrade_node_format(node.ledger)
     await sample.populate()
     await sample.roll_back()
     login_path = (await admission_cluster.api.post("/v1/session")).json()["path"]
@@ -360,7 +359,6 @@ async def test_rollback_button_is_on_the_first_screen_of_a_phone(
     chromium: BrowserTab,
 ) -> None:
     node = admission_cluster.cluster.nodes[0]
-    await upgrade_node_format(node.ledger)
     await SamplePipeline(admission_cluster).populate()
     login_path = (await admission_cluster.api.post("/v1/session")).json()["path"]
 

@@ -15,7 +15,6 @@ from tests.api.admission_cluster import (  # noqa: F401
     admission_cluster,
     parser_pool,
 )
-from tests.api.cluster import upgrade_node_format
 from tests.releases.gated_world import push, release, world  # noqa: F401
 from tests.releases.html import Element, parse_html
 from tests.releases.world import StoryWorld, find_form
@@ -90,7 +89,6 @@ def test_pipeline_follows_commits_through_gates_rollback_and_resume(
 async def test_previews_are_folded_below_their_pipeline_with_their_addresses(
     admission_cluster: AdmissionCluster,  # noqa: F811
 ) -> None:
-    await upgrade_node_format(admission_cluster.cluster.nodes[0].ledger)
     await SamplePipeline(admission_cluster).populate()
     client = await sign_in(admission_cluster.cluster)
 

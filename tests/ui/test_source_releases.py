@@ -10,7 +10,6 @@ from tests.api.admission_cluster import (  # noqa: F401
     admission_cluster,
     parser_pool,
 )
-from tests.api.cluster import upgrade_node_format
 from tests.ui.conftest import XSS_PAYLOAD, sign_in
 from tests.ui.gated_source import sign_in_as
 from tests.ui.sample_cluster import SampleCluster
@@ -22,7 +21,6 @@ async def test_page_lists_releases_and_offers_rollback_to_those_who_may_deploy(
     admission_cluster: AdmissionCluster,  # noqa: F811
 ) -> None:
     cluster = admission_cluster.cluster
-    await upgrade_node_format(cluster.nodes[0].ledger)
     sample = SampleCluster(cluster, XSS_PAYLOAD)
     await sample.populate()
     good = await sample.deploy(("site",), "website", "Good", site="3")
