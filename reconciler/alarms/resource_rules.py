@@ -89,7 +89,7 @@ def evaluate_address_alarms(state: State) -> Iterator[Alarm]:
 
 
 def list_file_systems(usage: MachineUsage) -> tuple[FileSystemUsage, ...]:
-    """Return the reported file systems. An agent of an earlier version reports only one disk."""
+    """Return the reported file systems. Before its first check, an agent reports only one disk."""
     return usage.file_systems or (
         FileSystemUsage(
             directory="",

@@ -10,7 +10,6 @@ import msgspec
 
 from reconciler.fsm.commands import (
     AnyCommand,
-    RecordTokenUse,
     RecordWatchErrors,
     RequeueBackupJob,
     SetDeployWaiting,
@@ -33,19 +32,15 @@ class LogEntry(ImmutableRecord, frozen=True, array_like=True):
     command: AnyCommand
 
 
-IgnorableCommand = RecordWatchErrors | RequeueBackupJob | SetDeployWaiting
-"""The commands that an older node need not apply. Only the leader's loops read the fields that they
-set, so no later entry has another effect on a node that lacks them.
-"""
-_NO_OPERATION = RecordTokenUse(())
-
-
 class _StoredEntry(msgspec.Struct, array_like=True):
-    """A log entry as it is stored. Up to 0.13.0, nodes do not read the third element."""
+    """A log entry as it is stored.
+
+    Up to 0.21.0, three commands were stored in the third element, after one without effect.
+    """
 
     at_ms: int
     command: AnyCommand
-    ignorable: IgnorableCommand | None = None
+    ignorable: RecordWatchErrors | RequeueBackupJob | SetDeployWaiting | None = None
 
 
 _entry_decoder = msgspec.msgpack.Decoder(_StoredEntry)
@@ -56,16 +51,6 @@ _encoder = msgspec.msgpack.Encoder()
 def encode_log_entry(entry: LogEntry) -> bytes:
     """Encode a log entry."""
     return bytes([VERSION]) + _encoder.encode(entry)
-
-
-def encode_proposal(entry: LogEntry) -> bytes:
-    """Encode a new log entry. Older nodes read an IgnorableCommand as a command without effect.
-
-    Remove that encoding, but not its decoding, once 0.13.0 is the oldest supported downgrade.
-    """
-    if isinstance(entry.command, IgnorableCommand):
-        return bytes([VERSION]) + _encoder.encode((entry.at_ms, _NO_OPERATION, entry.command))
-    return encode_log_entry(entry)
 
 
 def decode_log_entry(data: bytes) -> LogEntry:

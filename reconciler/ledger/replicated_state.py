@@ -23,7 +23,7 @@ from reconciler.fsm.codec import (
     LogEntry,
     decode_log_entry,
     decode_state_snapshot,
-    encode_proposal,
+    encode_log_entry,
     encode_state_snapshot,
 )
 from reconciler.fsm.commands import AnyCommand
@@ -237,7 +237,7 @@ class Ledger:
         if requirement.format > BASE_REQUIREMENT.format:
             check_all_nodes_support_format(requirement, self.state)
             command = replace(command, needs=requirement.format)
-        entry = encode_proposal(LogEntry(self._clock.wall_ms(), command))
+        entry = encode_log_entry(LogEntry(self._clock.wall_ms(), command))
         recorded = _recorded_commands.get()
         trial = self._try_entry(entry, command)
         try:

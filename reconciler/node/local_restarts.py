@@ -321,7 +321,7 @@ class LocalRestartController(msgspec.Struct):
         """Update an allocation's series, and return why it needs a restart, or ""."""
         if report is None:
             was_shut_down = alloc.id in self.supervisor.shut_down_allocs
-            return describe_missing_container(self.ledger.state, was_shut_down=was_shut_down)
+            return describe_missing_container(was_shut_down=was_shut_down)
         now = self.ledger.clock.monotonic()
         if report.phase == "running" and report.healthy:
             series.has_served, series.unhealthy_at = True, math.inf

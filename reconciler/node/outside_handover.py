@@ -133,7 +133,7 @@ class OutsideHandover(msgspec.Struct):
                     response = await self.peers.call(
                         voter, PROBE_OUTSIDE_RPC, targets, FETCH_TIMEOUT_S + RESPONSE_TIMEOUT_S
                     )
-                except MillError:  # The voter has just failed, or runs an older version.
+                except MillError:  # The voter has just failed.
                     return False
                 reached.intersection_update(response.targets)
             if not own <= reached or not failing & (reached - own):

@@ -149,10 +149,7 @@ def _explain_denied_folder(state: State, spec: Workload, name: str) -> tuple[str
 
 def _suggest_more_nodes(spec: Workload) -> str:
     if cdi_device_names(spec.devices):
-        return (
-            "put the vendor's CDI file in /etc/cdi on a matching node (all nodes need mill 0.6.0 "
-            "or newer)"
-        )
+        return "put the vendor's CDI file in /etc/cdi on a matching node"
     if spec.folders:
         return "compare the nodes in mill folder list with mill nodes, and ask an admin to add one"
     return "ask an admin to label a node: mill label NODE LABEL (mill nodes lists the labels)"

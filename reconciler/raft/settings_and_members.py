@@ -96,10 +96,7 @@ class RaftTimings(msgspec.Struct, frozen=True):
 
     @property
     def learner_heartbeat_s(self) -> float:
-        """The interval between heartbeats to a learner, which starts no election.
-
-        It must stay below `silence_s`, after which version 0.5.0 closes an idle connection.
-        """
+        """The interval between heartbeats to a learner, which starts no election."""
         return 5 * self.heartbeat_s
 
     @property

@@ -16,7 +16,6 @@ from reconciler.util.terminal_styles import strip_styles
 
 RANK_OUTAGE, RANK_FAILURE, RANK_PREPRODUCTION, RANK_WARNING, RANK_INTENTIONAL = range(5)
 """The positions of the server's priorities in ALARM_PRIORITIES."""
-_RANK_BY_SEVERITY = {"now": RANK_OUTAGE, "failed": RANK_FAILURE, "soon": RANK_WARNING}
 MAX_SYMPTOMS = 3
 
 
@@ -122,12 +121,10 @@ def _build_alarm_card(
 
 
 def _get_rank(alarm: AlarmRow) -> int:
-    """Return the position of the alarm's priority. An older leader reports only a severity."""
+    """Return the position of the alarm's priority. A newer leader may know more priorities."""
     if alarm.priority and alarm.priority in ALARM_PRIORITIES:
         return ALARM_PRIORITIES.index(alarm.priority)
-    if get_alarm_traits(alarm.kind).is_intentional:
-        return RANK_INTENTIONAL
-    return _RANK_BY_SEVERITY.get(alarm.severity, RANK_FAILURE)
+    return RANK_FAILURE
 
 
 def _as_sentence(text: str, alarm: AlarmRow) -> str:

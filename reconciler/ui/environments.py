@@ -35,7 +35,7 @@ class EnvironmentIndex:
         self._state = state
         self._sources = {source.name: _get_source_environment(source) for source in state.sources}
         workloads: tuple[ServiceRow | TaskRow, ...] = (*state.services, *state.tasks)
-        # An older leader reports the environment only of sources.
+        # A preview's workloads have no environment of their own.
         self._workloads = {
             row.name: row.environment or self.of_source(row.owner) for row in workloads
         }

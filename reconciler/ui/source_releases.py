@@ -47,7 +47,7 @@ async def fetch_source_releases(
     """Fetch a source's warnings and its default rollback, or `with_history` all its releases."""
     warnings: tuple[str, ...] = ()
     releases: tuple[ReleaseRow, ...] = ()
-    # The source may just have been removed, and an older leader does not list releases.
+    # The source may just have been removed.
     with contextlib.suppress(ApiResponseError):
         if source.environment or with_history:
             warnings = (await api.call(ShowSource(source.name))).warnings or ()

@@ -135,3 +135,10 @@ def test_truncated_backup_contents_are_rejected() -> None:
     data = encode_backup_contents(extract_backup_contents(make_cluster().state))
     with pytest.raises(MillError, match="cannot read the backup"):
         decode_backup_contents(data[:-1])
+
+
+def test_command_in_the_third_element_of_an_entry_is_read() -> None:
+    written_by_0_21 = bytes.fromhex(
+        "01930182a1633da36964739083a163cd023aa66465706c6f79a3642d37aa69735f77616974696e67c3"
+    )
+    assert codec.decode_log_entry(written_by_0_21).command == commands.SetDeployWaiting("d-7", True)

@@ -368,6 +368,19 @@ async def test_suspended_source_deploys_nothing_until_resumed(
             await operation
 
 
+async def test_new_leader_corrects_every_source_that_an_old_version_suspended(
+    idle_leader: LeaderHarness, repository: GitWorkTree
+) -> None:
+    repository.commit({"web.mill": "ok"})
+    names = ("app", "shop", "wiki")
+    for name in names:  # no second poll is due during the test
+        await idle_leader.add_source(repository.url, name, status="suspended", poll_ms=3_600_000)
+    assert not any(source.suspension for source in idle_leader.ledger.state.sources.values())
+    async with running_controller(idle_leader):
+        await idle_leader.wait_until(lambda s: all(s.sources[name].suspension for name in names))
+    assert idle_leader.live_images == {}
+
+
 async def test_finishing_deploy_does_not_resume_suspended_source(
     leader: LeaderHarness, repository: GitWorkTree
 ) -> None:

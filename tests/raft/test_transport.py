@@ -22,7 +22,6 @@ from reconciler.raft.async_replica import RaftReplica
 from reconciler.raft.settings_and_members import Membership, RaftTimings
 from reconciler.raft.socket_poller import EpollPoller
 from reconciler.raft.transport import TlsTransport
-from reconciler.util.asyncio_helpers import completes_within
 from tests.pki.flood import tls_client_hello
 from tests.raft.applied import wait_applied
 from tests.raft.certificates import ThrowawayCa
@@ -315,19 +314,13 @@ async def test_idle_cluster_opens_one_connection_per_pair(
 
 
 async def test_idle_peer_stays_connected_until_it_stops_responding(target: TransportTarget) -> None:
-    """The peer behaves like 0.5.0: it responds to `TermRequest`, never pings, and closes a
-    connection that is idle for `silence_s`.
-    """
+    """The peer responds to `TermRequest`, and never pings."""
     follower = target.cluster.followers()[0]._settings.me
     tls = client_context(target.cluster.ca, target.stolen)
     await wait_until(lambda: target.cluster.followers()[0].leader)
     reader, writer = await asyncio.open_connection(follower.host, follower.port, ssl=tls)
-    assert not await completes_within(RaftTimings().silence_s, reader.read(1))
-    writer.close()
-    await writer.wait_closed()
-    reader, writer = await asyncio.open_connection(follower.host, follower.port, ssl=tls)
-    async with asyncio.timeout(2 * RaftTimings().voter_ping_s):  # two slow pings take longer
-        for _ in range(2):  # in total, longer than `silence_s`
+    async with asyncio.timeout(6 * RaftTimings().voter_ping_s):
+        for _ in range(2):
             (length,) = LENGTH.unpack(await reader.readexactly(LENGTH.size))
             ping = messages.decode_raft_message(await reader.readexactly(length))
             assert isinstance(ping, messages.TermRequest)

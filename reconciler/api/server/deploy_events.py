@@ -106,7 +106,7 @@ async def _follow_pulls(
                 yield update
         elif deploy.pulls_begun and backend.peers and ledger.leader:
             updates = backend.peers.call_streaming(ledger.leader, WATCH_PULLS_RPC, deploy_id)
-            with suppress(MillError):  # the leader is gone, or runs an older version
+            with suppress(MillError):  # the leader is gone
                 async with aclosing(updates):
                     async for update in updates:
                         yield update

@@ -63,5 +63,5 @@ class TokenUsageTracker:
             if due:
                 try:
                     await ledger.propose_command(RecordTokenUse(due))
-                except MillError as error:  # e.g. an older node cannot read this command
+                except MillError as error:
                     log.info("token_uses_not_kept", reason=error.what)

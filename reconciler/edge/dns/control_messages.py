@@ -31,7 +31,7 @@ def parse_resolv_conf(resolv_conf: str) -> tuple[Address, ...]:
 class DnsServiceRecord(msgspec.Struct, frozen=True, gc=False, forbid_unknown_fields=True):
     """The DNS data of one service: its virtual IP address and port.
 
-    A worker has no port, and its `vip` is "" while the cluster has a node before format 6.
+    A worker has no port.
     """
 
     vip: str

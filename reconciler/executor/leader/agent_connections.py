@@ -189,9 +189,9 @@ class AgentConnection(msgspec.Struct):
                 self.stop_reports.pop(alloc, None)
                 self.send(request)
 
-    def describe_missing_container(self, state: State, alloc: str) -> str:
+    def describe_missing_container(self, alloc: str) -> str:
         """Return the reason to record for a container that the node no longer has."""
-        return describe_missing_container(state, was_shut_down=alloc in self.shut_down_allocs)
+        return describe_missing_container(was_shut_down=alloc in self.shut_down_allocs)
 
     def may_have_started(self, run: str) -> bool:
         """Return False if the node's inventory proves that it has never started a run.

@@ -271,7 +271,7 @@ def is_planned_exit(alloc: Allocation, report: AllocReport) -> bool:
     It was healthy and exited with 0. A program that daemonizes also exits with 0, but at once, or
     before its health check passes.
     """
-    # An agent of 0.5.0 does not report the last verdict with the exit.
+    # An agent that has just restarted has no verdict yet.
     was_healthy = alloc.status == "healthy" if report.healthy is None else report.healthy
     return (
         alloc_condition_from_report(alloc, report) == "ended"

@@ -38,7 +38,7 @@ class _Measurements(NamedTuple):
 
 
 def collect_memory_usage(agents: AgentPool | None) -> MemoryUsageByNode:
-    """Return the latest measurements of the connected nodes. Older versions send none."""
+    """Return the latest measurements of the connected nodes."""
     return {
         agent.node: agent.heartbeat.use.container_memory
         for agent in (agents.all_connections() if agents else ())

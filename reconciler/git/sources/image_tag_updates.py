@@ -229,7 +229,7 @@ class ImageUpdateController:
                     spec.name: spec.image.removesuffix(image_tag(spec.image))
                     for spec in reading.specs_in_source_order()
                 }
-                with contextlib.suppress(MillError):  # older nodes do not support this command
+                with contextlib.suppress(MillError):  # the next poll records them
                     await self._ledger.propose_command(
                         RecordImageUpdates(
                             source.name,

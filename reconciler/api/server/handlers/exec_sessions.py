@@ -36,13 +36,11 @@ from reconciler.executor.rpc.messages import (
     PortForwardRequest,
 )
 from reconciler.fsm import commands as c
-from reconciler.fsm.node_versions import check_all_nodes_support_format
 from reconciler.fsm.secret_encryption import DecryptionError, decrypt_secret_value
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, TaskRun
 from reconciler.language.spec import Workload, container_secret_names
 from reconciler.util.secret_masking import SecretMask, build_mask, mask_nothing
-from reconciler.versioned_structs import DataFormatRequirement, min_data_format_version_for
 
 MAX_EVENT_COMMAND_CHARS = 300
 """The length to which a command is truncated in the exec event."""
@@ -66,12 +64,6 @@ async def authorize_exec(ctx: RequestContext, call: calls.OpenExecSession) -> Re
     exec_request = parse_exec_request(call.alloc, ctx.query)
     container = _find_exec_container(ctx.local_cluster_state, exec_request)
     check_may_enter_container(ctx, container)
-    if isinstance(exec_request, PortForwardRequest) or call.inherit_owner:
-        feature = "--inherit-owner" if call.inherit_owner else "port forwarding"
-        check_all_nodes_support_format(
-            DataFormatRequirement(min_data_format_version_for(exec_request).format, feature),
-            ctx.local_cluster_state,
-        )
     node = ctx.local_cluster_state.nodes.get(container.node)
     if node is None or node.status == "down":
         raise Unavailable(

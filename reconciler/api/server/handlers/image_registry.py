@@ -303,12 +303,6 @@ async def _list_tags(ctx: _RegistryRequest) -> Response:
 
 async def _list_referrers(ctx: _RegistryRequest) -> Response:
     """List the artifacts that refer to an image, such as signatures and SBOMs."""
-    if not ctx.images.supports_oci_referrers:
-        # On a 404, clients fall back to the referrers tag schema.
-        raise NotFound(
-            "the image registry's OCI referrers API is unavailable while a node runs an older "
-            "version of mill"
-        )
     subject = ctx.reference
     artifact_type = ctx.query_param("artifactType")
     if not is_digest(subject):
@@ -437,7 +431,7 @@ async def _put_manifest(ctx: _RegistryRequest) -> Response:
         f"{REGISTRY_PATH_PREFIX}/{ctx.repository}/manifests/{manifest.digest}", manifest.digest
     )
     subject = parse_artifact_metadata(manifest.body).subject_digest
-    if subject and ctx.images.supports_oci_referrers:
+    if subject:
         response.headers["oci-subject"] = subject  # otherwise clients use the tag schema
     return response
 

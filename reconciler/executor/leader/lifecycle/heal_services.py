@@ -234,7 +234,7 @@ class AllocHealingController(msgspec.Struct):
                 if node.status != "down" and unresponsive_s > timeout_s:
                     reason = version_fault or f"no heartbeat for {unresponsive_s:.0f} s"
                     await self.ledger.propose_command(
-                        build_down_command(self.ledger.state, self.agents, node.name, reason)
+                        build_down_command(self.agents, node.name, reason)
                     )
                     self.agents.wake_report_waiters()  # stop waiting for reports from this node
                 elif node.status == "down" and agent.connected and unresponsive_s < timeout_s:
@@ -308,7 +308,7 @@ class AllocHealingController(msgspec.Struct):
         if current == "unheard":
             self._send_start(alloc, agent)
             if alloc.status == "healthy":
-                reason = agent.describe_missing_container(self.ledger.state, alloc.id)
+                reason = agent.describe_missing_container(alloc.id)
                 await self._set_status(alloc, "running", reason)
             return
         assert report is not None, "it was heard of"

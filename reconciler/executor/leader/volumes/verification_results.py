@@ -7,7 +7,7 @@ import re
 from reconciler.executor.rpc.messages import BackupJobReport
 
 _PROBLEMS_OF_THE_DATA = frozenset({"trial-failed", "command-failed", "unprocessable", ""})
-"""The problem types of a load, a start or a check that failed. Agents before 0.12.0 send none."""
+"""The problem types of a load, a start or a check that failed."""
 _DAMAGE_RE = re.compile(
     r"(?i)ciphertext|invalid data|wrong data|hash does not match|Unexpected content|truncated"
     r"|too short|unexpected EOF|not found in|no such file|does not exist"
@@ -20,7 +20,7 @@ def is_inconclusive(report: BackupJobReport) -> bool:
     """Return True if a test ended with an error that says nothing about the backup, such as an
     unreachable store or a full disk.
 
-    The agent decides, except on errors of the store, or if it is older than 0.13.0.
+    The agent decides, except on errors of the store.
     """
     if report.is_conclusive is not None:
         return not report.is_conclusive

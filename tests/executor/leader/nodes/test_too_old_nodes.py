@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -12,8 +13,11 @@ import pytest
 from msgspec.structs import replace
 
 from reconciler.executor.leader.nodes.control_loops import NodeVersionRecorder
+from reconciler.executor.leader.volumes.new_volume_restores import restore_new_volumes
 from reconciler.executor.rpc.messages import AgentReport, AgentRequest, NodeInventory, SessionHello
 from reconciler.fsm import commands as c
+from reconciler.fsm.state_records import BackupStore, EncryptedText, VolumeRecord, VolumeRecovery
+from reconciler.language.spec import Volume
 from reconciler.versioned_structs import FORMAT, OLDEST_PEER_FORMAT, copy_shared_fields
 from tests.executor.world import ExecutorCluster, service, virtual_time_world
 
@@ -105,3 +109,25 @@ async def test_dead_node_below_the_floor_is_healed_around_and_removed(
         assert deploy.committed
         await w.ledger.propose_command(c.RemoveNode("node-3", by="ada"))
         assert sorted(w.ledger.state.nodes) == ["node-1", "node-2"]
+
+
+async def test_deploy_that_a_replay_gate_keeps_from_restoring_a_volume_names_the_node(
+    tmp_path: Path,
+) -> None:
+    async with virtual_time_world(tmp_path) as w:
+        await w.unlead()
+        await w.nodes["node-3"].down()
+        state = w.ledger.state
+        dead = replace(state.nodes["node-3"], status="down", format=10, version="0.10.0")
+        w.replica.machine.state = replace(
+            state,
+            nodes=state.nodes | {"node-3": dead},
+            store=BackupStore(location="/backups", password=EncryptedText(b"", b"")),
+            volumes={"data": VolumeRecord(name="data", recovery=VolumeRecovery(status="held"))},
+        )
+        w.restore_volumes = partial(restore_new_volumes, None)
+        w.lead()
+        volume = Volume(name="data", path="/data", size_bytes=1_000_000)
+        deploy = await w.has_ended(await w.deploy(service("db", volumes=(volume,))))
+        assert "mill remove node-3" in deploy.failure.reason
+        assert w.ledger.state.volumes["data"].is_held
