@@ -1172,6 +1172,8 @@ class Token(ImmutableRecord, frozen=True, kw_only=True):
     creator_name: str = ignorable_by_older_nodes("")
     grants: tuple[Grant, ...] = added_in_format(21, ())
     """If there are any, one of them must cover each whole action of this `deploy` token."""
+    has_read_role: bool = ignorable_by_older_nodes(False)
+    """Its owner signed in with the role `read` too, so its grants do not limit reading."""
 
 
 UiRole = Literal["admin", "deploy", "read"]

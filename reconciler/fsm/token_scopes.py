@@ -90,6 +90,11 @@ def list_scopes(token: Token | None) -> Scopes:
     return UNLIMITED
 
 
+def list_reading_scopes(token: Token | None) -> Scopes:
+    """Return the scopes within which a token reads logs and repositories."""
+    return UNLIMITED if token and token.has_read_role else list_scopes(token)
+
+
 def covers_everything(scopes: Iterable[Scope]) -> bool:
     """Return True if no workload is outside the scopes. A grant may still lack other rights."""
     return any(scope.covers_everything for scope in scopes)

@@ -11,7 +11,7 @@ import pytest_asyncio
 from reconciler.api.server.auth import hash_token
 from reconciler.fsm import commands as c
 from reconciler.fsm.grant_scope import limit_token_to_grants
-from reconciler.fsm.state_records import Grant, PreviewSettings, Source, Token
+from reconciler.fsm.state_records import DeployFailure, Grant, PreviewSettings, Source, Token
 from tests.api.admission_cluster import TEXT_HEADERS, AdmissionCluster
 from tests.api.cluster import upgrade_node_format
 from tests.api.preview_shop import IMAGE, Shop
@@ -39,6 +39,18 @@ task "{job}" {{ {IMAGE}; schedule = "0 4 * * *" }}
 
 class GrantedProjects(Shop):
     """Each source, such as `shop` or `shop-staging`, runs `web-SOURCE` and `job-SOURCE`."""
+
+    failure: DeployFailure | None = None
+    """If set, the next deploy ends with this failure."""
+
+    async def end_deploy(self, deploy_id: str) -> None:
+        failure = self.failure
+        if failure is None:
+            await super().end_deploy(deploy_id)
+            return
+        self.failure = None
+        await self.ledger.propose_command(c.RollBackDeploy(deploy_id, failure))
+        await self.ledger.propose_command(c.EndRollback(deploy_id, "rolled_back"))
 
     async def create_token(self, *grants: Grant) -> str:
         """Store a token with several grants, as a sign-in does, and return its value."""

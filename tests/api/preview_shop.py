@@ -34,11 +34,14 @@ class Shop:
     async def execute(self) -> None:
         async for state in self.ledger.watch_state():
             for deploy in self.ledger.state.running_deploys():
-                await self.cluster.finish_deploy(deploy.id)
+                await self.end_deploy(deploy.id)
             for alloc in state.allocations.values():
                 if self.ledger.state.allocations.get(alloc.id, alloc).status == "stopping":
                     stop = c.SetAllocStatus(alloc=alloc.id, status="stopped", was="stopping")
                     await self.ledger.propose_command(stop)
+
+    async def end_deploy(self, deploy_id: str) -> None:
+        await self.cluster.finish_deploy(deploy_id)
 
     async def deploy(self, source: str, text: str, allow_unsafe: tuple[str, ...] = ()) -> None:
         state = self.ledger.state

@@ -125,6 +125,20 @@ async def test_token_for_other_service_cannot_cancel_build(build: RunningBuild) 
     assert not build.result.done()
 
 
+@pytest.mark.parametrize(("service", "is_shown"), [("shop", True), ("other", False)])
+async def test_limited_token_reads_only_the_build_output_of_its_services(
+    build: RunningBuild, service: str, is_shown: bool
+) -> None:
+    api = await AdmissionCluster(build.cluster).client_with_token(role="deploy", services=[service])
+    async with api.stream("GET", f"/v1/deploys/{build.id}/events") as response:
+        failure = DeployFailure(reason="cannot be built", service="shop", logs=("line 42",))
+        build.result.set_exception(PreDeployBuildFailedError(failure))
+        text = (await response.aread()).decode()
+    assert "cannot be built" in text
+    assert ("RUN sleep" in text, "line 42" in text) == (is_shown, is_shown)
+    assert ("line 42" in (await api.get(f"/v1/deploys/{build.id}")).text) == is_shown
+
+
 async def test_followed_build_continues_as_its_deploy(build: RunningBuild) -> None:
     async with build.follower.stream("GET", f"/v1/deploys/{build.id}/events") as response:
         messages = iter_events(response)

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import AccessRule, Grant, Source, Token, UiSettings
 from reconciler.versioned_structs import FORMAT, min_data_format_version_for
-from tests.api.cluster import ApiTestCluster, running_cluster, upgrade_node_format
+from tests.api.cluster import ApiTestCluster, complete_deploy, running_cluster, upgrade_node_format
 from tests.cli.conftest import CliRunner
 from tests.ui.oidc_provider import FakeOidcProvider
 from tests.ui.sign_on import complete_oidc_flow, is_signed_in, oidc, sign_in_as
@@ -60,6 +60,20 @@ async def test_user_gets_the_grant_of_each_rule_unless_a_role_gives_more(
         token = find_token(cluster, name)
         assert (token.role, token.grants, bool(token.services)) == (role, grants, bool(grants))
     assert find_token(cluster, "ada").without == ("exec",)
+
+
+async def test_role_read_adds_all_logs_to_a_rule_until_the_role_is_taken_away(
+    mill: CliRunner, cluster: ApiTestCluster, oidc: FakeOidcProvider
+) -> None:
+    await complete_deploy(cluster)
+    await run(mill, SHOP)
+    reader = await sign_in_as(cluster, oidc, "ada@example.com", "team", "staff")
+    member = await sign_in_as(cluster, oidc, "bob@example.com", "team")
+    notice = "Your access does not include the logs of this service."
+    assert notice not in (await reader.get("/services/web")).text
+    assert notice in (await member.get("/services/web")).text
+    assert "the role read has lost staff" in await run(mill, "ui set --read ''")
+    assert (await is_signed_in(reader), await is_signed_in(member)) == (False, True)
 
 
 async def test_unverified_address_matches_no_rule(

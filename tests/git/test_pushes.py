@@ -248,6 +248,17 @@ async def test_force_push_is_deployed_unless_source_forbids_rewrites(
     assert " was rejected: " in output
 
 
+async def test_limited_token_cannot_clone_the_repository_of_other_services(
+    cluster: PushCluster, app: UserClone, tmp_path: Path
+) -> None:
+    await cluster.add_hosted_source("closed")
+    body = {"role": "deploy", "services": ["unrelated"]}
+    token = (await cluster.client().post("/v1/tokens", json=body)).json()["token"]
+    code, output = await app.git("clone", cluster.url("closed", token=token), str(tmp_path / "c"))
+    assert code
+    assert "this token may not clone closed" in output
+
+
 async def test_read_token_can_clone_but_not_push(cluster: PushCluster, app: UserClone) -> None:
     await cluster.add_hosted_source("app")
     cluster.add_token("read")

@@ -53,10 +53,13 @@ PERMISSIONS: dict[str, Permission] = {
         "check node health, join with a join token, call a signed webhook", _ALL_ACCESS_LEVELS
     ),
     "read": Permission(
-        "read services, plans, events, all logs and the names of secrets",
-        _ALL_ACCESS_LEVELS - {"nothing"},
+        "read services, plans, events and the names of secrets", _ALL_ACCESS_LEVELS - {"nothing"}
     ),
-    "clone": Permission("`git clone` from the cluster", _ALL_ACCESS_LEVELS - {"nothing"}),
+    "clone": Permission(
+        "read logs; `git clone` from the cluster",
+        _ALL_ACCESS_LEVELS - {"nothing"},
+        own_services_only=True,
+    ),
     "services": Permission(
         "deploy, scale, restart, roll back, remove; run tasks and exec into containers",
         frozenset({"bound", "deploy", "admin"}),

@@ -24,7 +24,7 @@ def access_command_group(context: click.Context) -> None:
     """Manage the access rules that limit sign-on groups.
 
     A user gets the grant of each rule that has one of their groups. One grant must cover a whole
-    action. Every user can still read everything, including all logs.
+    action. A user reads only the logs that the grants cover, unless the user has the role read.
 
     Without a command, lists the rules.
 

@@ -88,7 +88,13 @@ def access_log_pattern_for_statuses(statuses: Iterable[str], service: str = "") 
     """
     codes = "|".join(status.replace("x", "[0-9]") for status in statuses)
     pattern = f'"status":(?:{codes})[,}}]'
-    return f"^(?=.*{access_log_filter_for_service(service)}).*{pattern}" if service else pattern
+    return access_log_pattern_for_services([service], pattern) if service else pattern
+
+
+def access_log_pattern_for_services(services: Iterable[str], pattern: str) -> str:
+    """Return a regular expression for the lines of these services that also match `pattern`."""
+    names = f"(?:{'|'.join(services)})"
+    return f"^(?=.*{access_log_filter_for_service(names)}).*{pattern}"
 
 
 AccessLogPipes = tuple[Path, ...]

@@ -15,6 +15,7 @@ from reconciler.api.server import responses
 from reconciler.api.server.bind import bind
 from reconciler.api.server.endpoint_definitions import RequestContext
 from reconciler.api.server.error_responses import NoLeaderError
+from reconciler.api.server.log_access import LogAccess
 from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.api.server.views.alarms import (
     build_alarm_rows,
@@ -57,9 +58,12 @@ async def show_status(ctx: RequestContext, call: calls.ShowStatus) -> ClusterSta
     """
     state = await ctx.read_cluster_state()
     backend = ctx.server_dependencies
+    access = LogAccess(state, ctx.token)
     if call.at:
         past = await backend.history.state_at(call.at)
-        return _build_historical_status(past, backend, responses.stale_read_response_field(ctx))
+        return _build_historical_status(
+            past, backend, access, responses.stale_read_response_field(ctx)
+        )
     watches = build_post_deploy_watch_rows(state)
     active_alarms = compute_active_alarms(state, backend)
     builds = [
@@ -67,7 +71,9 @@ async def show_status(ctx: RequestContext, call: calls.ShowStatus) -> ClusterSta
     ]
     now_ms = backend.clock.wall_ms()
     deploys = [
-        build_deploy_record(state, deploy, now_ms, backend.health.describe_build_wait(deploy.id))
+        build_deploy_record(
+            state, access, deploy, now_ms, backend.health.describe_build_wait(deploy.id)
+        )
         for deploy in (*state.running_deploys(), *reversed(builds))
     ]
     status = _build_status(state, backend, active_alarms, deploys)
@@ -183,7 +189,7 @@ def build_post_deploy_watch_rows(state: State) -> tuple[PostDeployWatchRow, ...]
 
 
 def _build_historical_status(
-    state: State, backend: ApiServerDependencies, stale: bool | UnsetType
+    state: State, backend: ApiServerDependencies, access: LogAccess, stale: bool | UnsetType
 ) -> ClusterStatusResponse:
     """Build the status for a past state, omitting the leader, heartbeats and poll times, which are
     not in the log.
@@ -192,7 +198,10 @@ def _build_historical_status(
         state,
         backend,
         evaluate_alarms(state, AlarmEvaluationInputs(), state.time_ms),
-        [build_deploy_record(state, deploy, state.time_ms) for deploy in state.running_deploys()],
+        [
+            build_deploy_record(state, access, deploy, state.time_ms)
+            for deploy in state.running_deploys()
+        ],
     )
     return replace(
         past,

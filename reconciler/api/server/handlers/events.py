@@ -12,13 +12,14 @@ from reconciler.api.server import responses
 from reconciler.api.server.bind import bind
 from reconciler.api.server.deploy_events import parse_last_event_id
 from reconciler.api.server.endpoint_definitions import RequestContext
+from reconciler.api.server.log_access import LogAccess
 from reconciler.api.sse import encode_sse_event
 from reconciler.api.types.rows import EventList, EventRow
 from reconciler.errors import NotFound
 from reconciler.fsm.apply_cluster import MIN_RETAINED_EVENTS
 from reconciler.fsm.events import Event
 from reconciler.fsm.state import State
-from reconciler.ledger.replicated_state import Ledger, StateHistory
+from reconciler.ledger.replicated_state import StateHistory
 
 DEFAULT_EVENT_LIMIT = 1_000
 MAX_REPLAYS_PER_PAGE = 20
@@ -50,9 +51,7 @@ async def list_cluster_events(ctx: RequestContext, call: calls.ListEvents) -> Ev
         first = resumed if resumed is not None else after
         if first < 0:
             first = _index_before_newest(ctx.local_cluster_state, limit)
-        return responses.event_stream_response(
-            ctx, _stream_cluster_events(ctx.server_dependencies.ledger, first, deploy)
-        )
+        return responses.event_stream_response(ctx, _stream_cluster_events(ctx, first, deploy))
     state = await ctx.read_cluster_state()
     if deploy:  # deploy events are retained longer than other events
         deploy_events = [
@@ -64,7 +63,8 @@ async def list_cluster_events(ctx: RequestContext, call: calls.ListEvents) -> Ev
         events = await _read_events_with_history(
             ctx.server_dependencies.history, state, after, limit
         )
-    rows = tuple(map(build_event_row, events))
+    access = LogAccess(state, ctx.token)
+    rows = tuple(build_event_row(access.redact_event(event)) for event in events)
     return EventList(index=state.index, events=rows, stale=responses.stale_read_response_field(ctx))
 
 
@@ -100,14 +100,17 @@ def _are_events_trimmed(state: State, after: int) -> bool:
 
 
 async def _stream_cluster_events(
-    ledger: Ledger, after: int, deploy: str
+    ctx: RequestContext, after: int, deploy: str
 ) -> AsyncGenerator[bytes, None]:
+    ledger = ctx.server_dependencies.ledger
     state = ledger.state
     while True:
+        access = LogAccess(state, ctx.token)
         for event in state.events_after(after):
             after = event.index
             if deploy in ("", event.deploy):
-                yield encode_sse_event(event.kind, build_event_row(event), event.index)
+                row = build_event_row(access.redact_event(event))
+                yield encode_sse_event(event.kind, row, event.index)
         state = await ledger.wait_for_change(state)
 
 

@@ -32,6 +32,7 @@ from reconciler.api.server.auth import has_permission, wait_until_token_invalid
 from reconciler.api.server.deploy_events import follow_deploy_with_progress
 from reconciler.api.server.endpoint_definitions import ServerContext
 from reconciler.api.server.error_responses import ForbiddenError, UnauthorizedError
+from reconciler.api.server.log_access import LogAccess
 from reconciler.api.server.push_requests import (
     BASIC_AUTH_CHALLENGE,
     SIGN_IN_AGAIN_HINT,
@@ -183,6 +184,9 @@ class GitServer:
             _check_may_push(token)
             await repositories.store.disk_guard.ensure_space()
         repo_dir = await repositories.ensure_up_to_date(name)
+        access = LogAccess(self._server_context.backend.ledger.state, token)
+        if not access.can_clone(name):
+            raise access.build_refusal(f"clone {name}: it covers none of its services or tasks")
         env = _git_protocol_env(request)
         if operation == "info/refs":
             if kind == "receive":

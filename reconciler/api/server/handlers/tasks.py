@@ -16,6 +16,7 @@ from reconciler.api.server.endpoint_definitions import (
     parse_bounded_duration_ms,
     read_idempotency_key,
 )
+from reconciler.api.server.log_access import LogAccess
 from reconciler.api.server.project_filter import make_project_filter
 from reconciler.api.types.rows import (
     SchedulePauseRow,
@@ -49,6 +50,7 @@ async def list_tasks(ctx: RequestContext, call: calls.ListTasks) -> TaskList:
     """
     state = await ctx.read_cluster_state()
     is_listed = make_project_filter(state, call.project)
+    access = LogAccess(state, ctx.token)
     last = {run.name: run for run in latest_run_per_workload(state)}
     runs = sorted(
         (run for run in state.runs.values() if is_listed(run.name)), key=_newest_first_key
@@ -59,9 +61,9 @@ async def list_tasks(ctx: RequestContext, call: calls.ListTasks) -> TaskList:
         tasks=map_contained(
             "task",
             (name for name in sorted(state.tasks) if is_listed(name)),
-            lambda name: build_task_row(state, state.tasks[name], last.get(name)),
+            lambda name: build_task_row(state, access, state.tasks[name], last.get(name)),
         ),
-        runs=tuple(build_task_run_row(run) for run in runs[:MAX_LISTED_RUNS]),
+        runs=tuple(build_task_run_row(run, access) for run in runs[:MAX_LISTED_RUNS]),
     )
 
 
@@ -167,7 +169,7 @@ async def stop_task_run(ctx: RequestContext, call: task_run_calls.StopTaskRun) -
     return _run_response(ctx, await _task_operations(ctx).stop(run.id, actor))
 
 
-def build_task_row(state: State, task: Task, last: TaskRun | None) -> TaskRow:
+def build_task_row(state: State, access: LogAccess, task: Task, last: TaskRun | None) -> TaskRow:
     """Build the API description of a task, with its schedule and last run."""
     spec = state.task_specs[task.spec_hash]
     pause = task.pause
@@ -186,14 +188,14 @@ def build_task_row(state: State, task: Task, last: TaskRun | None) -> TaskRow:
         paused=SchedulePauseRow(pause.by, responses.format_rfc3339(pause.at_ms), pause.reason)
         if pause
         else UNSET,
-        last=build_task_run_row(last) if last else None,
+        last=build_task_run_row(last, access) if last else None,
         missed=task.missed,
         missed_at=responses.format_optional_timestamp(task.missed_ms),
         missed_reason=format_stored_reason_for_display(task.missed_reason),
     )
 
 
-def build_task_run_row(run: TaskRun) -> TaskRunRow:
+def build_task_run_row(run: TaskRun, access: LogAccess) -> TaskRunRow:
     """Build the API description of a task run, which includes the last log lines if it failed."""
     return TaskRunRow(
         id=run.id,
@@ -210,7 +212,7 @@ def build_task_run_row(run: TaskRun) -> TaskRunRow:
         due=responses.format_optional_timestamp(run.due_ms),
         started_at=responses.format_optional_timestamp(run.started_ms),
         ended_at=responses.format_optional_timestamp(run.ended_ms),
-        logs=run.logs,
+        logs=run.logs if run.logs and access.can_read_container(run) else (),
         piped=run.piped,
         unknown=run.is_unknown,
     )
@@ -220,16 +222,17 @@ def _task_response(ctx: RequestContext, state: State, task: Task) -> TaskRespons
     runs = sorted(
         (run for run in state.runs.values() if run.name == task.name), key=_newest_first_key
     )
+    access = LogAccess(state, ctx.token)
     return TaskResponse(
-        **msgspec.structs.asdict(build_task_row(state, task, runs[0] if runs else None)),
+        **msgspec.structs.asdict(build_task_row(state, access, task, runs[0] if runs else None)),
         index=state.index,
         stale=responses.stale_read_response_field(ctx),
-        runs=tuple(map(build_task_run_row, runs)),
+        runs=tuple(build_task_run_row(run, access) for run in runs),
     )
 
 
 def _run_response(ctx: RequestContext, run: TaskRun) -> TaskRunResponse:
-    row = build_task_run_row(run)
+    row = build_task_run_row(run, LogAccess(ctx.local_cluster_state, ctx.token))
     if wait := describe_run_wait_for_dump(ctx.local_cluster_state, run):
         row = msgspec.structs.replace(row, reason=wait)
     return TaskRunResponse(**msgspec.structs.asdict(row), index=ctx.local_cluster_state.index)

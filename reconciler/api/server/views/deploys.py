@@ -6,6 +6,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from reconciler.api.server import responses
+from reconciler.api.server.log_access import LogAccess
 from reconciler.api.types.releases import WatchResultRow
 from reconciler.api.types.rows import DeployOrigin, DeployRecord, DeployServiceChangeRow
 from reconciler.fsm.display_messages import format_stored_reason_for_display
@@ -17,7 +18,7 @@ from reconciler.plan.releases.watch_tracker import CommitWatch
 
 
 def build_deploy_record(
-    state: State, deploy: Deploy, now_ms: int, build_wait: str = ""
+    state: State, access: LogAccess, deploy: Deploy, now_ms: int, build_wait: str = ""
 ) -> DeployRecord:
     """Convert a deploy to its API record. `now_ms` gives the elapsed time of a running deploy."""
     end_ms = deploy.ended_ms if deploy.is_finished else max(now_ms, deploy.started_ms)
@@ -40,7 +41,9 @@ def build_deploy_record(
         origin=deploy_trigger_to_response(deploy.origin),
         reverted_by=deploy.reverted_by,
         reverts=deploy.reverts,
-        logs=deploy.failure.logs if deploy.failure else (),
+        logs=deploy.failure.logs
+        if deploy.failure and access.can_read_in_deploy(failed_service, deploy)
+        else (),
         building=unbuilt if unbuilt and deploy.outcome == "running" else UNSET,
         build_wait=build_wait or UNSET,
         failed_for=failed_service or UNSET,

@@ -18,6 +18,7 @@ Runs on the leader. Start with `DeployAdmission._run_stages` in `deploy_admissio
 | Should the rollback keep its routes? | `rollback_route_advice` |
 | **2. May the caller do that?** | `authorize_stage`, `authorization`, `log_exports` |
 | What may a limited caller use? | `token_scope`, `source_resources`, `image_rights` |
+| Which hosts are meant for others? | `reserved_hosts` |
 | Which of its grants apply? | `grant_narrowing` |
 | Does it bypass a source's gates? | `source_protection`, `protected_resources` |
 | **3. Which images does it get?** | `resolve_stage`, `image_selection` |

@@ -14,7 +14,6 @@ registry. So admission must keep a stack from the images of others. A stack may 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from fnmatch import fnmatchcase
 from typing import NamedTuple
 
 from reconciler.errors import Malformed
@@ -22,10 +21,12 @@ from reconciler.fsm.grant_scope import find_stage
 from reconciler.fsm.image_build_inputs import find_original_build, workload_image_and_digest
 from reconciler.fsm.images import is_cluster_image_allowed, strip_cluster_registry_prefix
 from reconciler.fsm.project_membership import (
+    ProjectSecretOwnership,
     list_free_project_names,
     list_image_repositories,
     list_stage_workloads,
 )
+from reconciler.fsm.source_patterns import SourcePatterns
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import ROOT_TOKEN_ID, DeployTrigger, Source
 from reconciler.fsm.token_scopes import covers_everything, has_grants, list_scopes
@@ -119,9 +120,15 @@ def find_rights_of_source(
     uses = list(iter_image_uses(state))
     pushed = {_first_component(n.repository) for i in state.images.values() for n in i.names}
     if preview is None:
-        known = {*pushed, *(use.spec.name for use in uses), *(spec.name for spec in specs)}
+        # A pushed name belongs to the project that it is or ends in, as a secret's name does.
+        find_project = ProjectSecretOwnership(state, "").find_project
+        projects = {name: find_project(f"-{name}") for name in pushed}
+        projects |= {spec.name: spec.project_name for spec in (*(u.spec for u in uses), *specs)}
+        covers = SourcePatterns(state, source).covers_name
         # A dot marks the repositories of builds, which a pattern such as `*` must not match.
-        own = {name for name in known if "." not in name and _matches(name, source.services)}
+        own = {
+            name for name, project in projects.items() if "." not in name and covers(name, project)
+        }
     else:
         own = {use.spec.name for use in uses if use.owner == source.name}
         own.update(spec.name for spec in specs)
@@ -302,10 +309,6 @@ def _list_pushed_names(specs: Iterable[Workload]) -> set[str]:
 
 def _first_component(repository: str) -> str:
     return repository.partition("/")[0]
-
-
-def _matches(name: str, patterns: Iterable[str]) -> bool:
-    return any(fnmatchcase(name, pattern) for pattern in patterns)
 
 
 def image_repository(image: str) -> str:

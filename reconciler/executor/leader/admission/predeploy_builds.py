@@ -149,6 +149,7 @@ class PreDeployBuild:
             alarms=start.alarms,
             log_exports=start.log_exports,
             origin=start.origin,
+            stack=start.stack,
             started_ms=self.record.started_ms or self._now_ms(),
         )
 

@@ -12,6 +12,7 @@ from reconciler.executor.leader.admission.source_resources import can_seed_previ
 from reconciler.executor.leader.previews import preview_namespace
 from reconciler.fsm import commands as c
 from reconciler.fsm.project_membership import ProjectSecretOwnership
+from reconciler.fsm.source_patterns import SourcePatterns
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
     DeployTrigger,
@@ -29,6 +30,7 @@ from reconciler.git.sources.preview_decisions import make_commit_preview_command
 from reconciler.language.source_text_and_errors import InvalidManifestError
 from reconciler.language.spec import referenced_resources
 from tests.executor.admission_harness import AdmissionHarness, service_manifest
+from tests.executor.leader.helpers import record_push
 from tests.executor.leader.source_with_secrets import FILES, FIRST, FROM_FILE, SourceUnderTest
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -558,3 +560,58 @@ async def test_volume_refusal_suggests_an_admin_deploy_even_if_an_unrelated_envi
     await SourceUnderTest(harness, "staging", environment="staging").push(service_manifest("blog"))
     text = make_shop("shop", volume="data-clinic")
     assert (await refusal(add_source(harness), text)).endswith(GRANT)
+
+
+@pytest.mark.parametrize(
+    ("pattern", "name", "project", "is_covered"),
+    [
+        ("*-shop", "web-shop", "shop", True),
+        ("*-shop", "my-web-shop", "shop", True),
+        ("*-shop", "web-bike-shop", "", True),
+        ("*-shop", "web-bike-shop", "bike", True),  # in the environment `shop`
+        ("*-shop", "web-bike-shop", "bike-shop", False),
+        ("*-shop*", "web-bike-shop", "bike-shop", False),
+        ("*-shop-staging", "web-bike-shop-staging", "bike-shop", False),
+        ("*-staging", "web-bike-shop-staging", "bike-shop", True),
+        ("*-bike-shop", "web-bike-shop", "bike-shop", True),
+        ("*-bike-*", "web-bike-shop", "bike-shop", True),
+        ("web-*", "web-bike-shop", "bike-shop", True),
+        ("web-bike-shop", "web-bike-shop", "bike-shop", True),
+        ("*", "web-bike-shop", "bike-shop", True),
+    ],
+)
+async def test_pattern_does_not_cover_a_project_by_the_end_of_its_name(
+    pattern: str, name: str, project: str, is_covered: bool
+) -> None:
+    source = Source(name="shop", url="/shop", services=(pattern,))
+    assert SourcePatterns(State(), source).covers_name(name, project) == is_covered
+
+
+async def test_source_gets_neither_a_project_with_a_longer_name_nor_its_services_or_images(
+    harness: AdmissionHarness,
+) -> None:
+    shop = add_source(harness)
+    assert await refusal(shop, make_site("bike-shop")) == (
+        "source shop is not allowed to deploy service web-bike-shop; its patterns do not cover the "
+        "project bike-shop; an admin can add it with: mill git set shop --services "
+        "'*-shop,*-bike-shop'"
+    )
+    await add_source(harness, "bike-shop").push(make_site("bike-shop"))
+    text = service_manifest("web-shop", extra='route "a.test" { split { web-bike-shop = 50 } }')
+    with pytest.raises(InvalidManifestError, match="which belongs to web-bike-shop"):
+        await shop.admit(text)
+    for number, repository in enumerate(("web-bike-shop", "bike-shop")):
+        record_push(harness, repository, "v1", f"sha256:{number:064}")
+        text = service_manifest("web-shop", f"images.mill/{repository}:v1")
+        assert "is not allowed to use the image" in await refusal(shop, text)
+
+
+async def test_source_keeps_a_project_with_a_longer_name_that_it_already_deploys(
+    harness: AdmissionHarness,
+) -> None:
+    shop = add_source(harness, services=())
+    await shop.push(make_site("bike-shop"))
+    state = harness.cluster.state
+    limited = replace(state.sources["shop"], services=("*-shop",))
+    harness.cluster.state = replace(state, sources={"shop": limited})
+    await shop.push(make_site("bike-shop") + service_manifest("worker"))

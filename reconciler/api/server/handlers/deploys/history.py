@@ -20,6 +20,7 @@ from reconciler.api.server.commit_plans import build_commit_plan_request
 from reconciler.api.server.deploy_events import DEPLOY_HEADER, parse_last_event_id
 from reconciler.api.server.endpoint_definitions import RequestContext
 from reconciler.api.server.handlers.deploys.stream import stream_deploy_events, stream_queued_deploy
+from reconciler.api.server.log_access import LogAccess
 from reconciler.api.server.lookups import require_source
 from reconciler.api.server.project_filter import make_project_filter
 from reconciler.api.server.views.deploys import build_deploy_record
@@ -64,12 +65,13 @@ async def list_deploys(ctx: RequestContext, call: calls.ListDeploys) -> DeployLi
         if not call.project or any(map(is_listed, list_changed_names(deploy)))
     ]
     build_ids = builds.build_ids_by_deploy()
+    access = LogAccess(state, ctx.token)
     shown = {deploy.id: deploy for deploy in listed[: call.limit or DEFAULT_DEPLOY_LIMIT]}
     rows = map_contained(
         "deploy",
         shown,
         lambda key: replace(
-            _build_record(ctx, state, shown[key], now_ms), build=build_ids.get(key, UNSET)
+            _build_record(ctx, state, access, shown[key], now_ms), build=build_ids.get(key, UNSET)
         ),
     )
     return DeployList(
@@ -166,9 +168,12 @@ async def follow_deploy(ctx: RequestContext, call: calls.FollowDeploy) -> Respon
     deploy_id = _find_deploy(ctx, ctx.local_cluster_state, deploy_id).id
     if (build := ctx.server_dependencies.deploys.builds.get(deploy_id)) is not None:
         steps = build.stream_progress()
+        access = LogAccess(ctx.local_cluster_state, ctx.token)
         return responses.event_stream_response(
             ctx,
-            stream_queued_deploy(ctx, None, steps),
+            stream_queued_deploy(
+                ctx, None, steps, lambda name: access.can_read_in_deploy(name, build.record)
+            ),
             {DEPLOY_HEADER: deploy_id},
             release=steps.aclose,
         )
@@ -201,18 +206,21 @@ def _find_deploy(ctx: RequestContext, state: State, deploy_id: str) -> Deploy:
     return deploy
 
 
-def _build_record(ctx: RequestContext, state: State, deploy: Deploy, now_ms: int) -> DeployRecord:
+def _build_record(
+    ctx: RequestContext, state: State, access: LogAccess, deploy: Deploy, now_ms: int
+) -> DeployRecord:
     release = find_release_of_deploy(state, deploy)
     rolled_back_by = release.rolled_back_by if release else ""
     build_wait = ctx.server_dependencies.health.describe_build_wait(deploy.id)
     return replace(
-        build_deploy_record(state, deploy, now_ms, build_wait),
+        build_deploy_record(state, access, deploy, now_ms, build_wait),
         rolled_back_by=rolled_back_by or UNSET,
     )
 
 
 def _deploy_response(ctx: RequestContext, state: State, deploy: Deploy) -> DeployResponse:
-    row = _build_record(ctx, state, deploy, ctx.server_dependencies.clock.wall_ms())
+    access = LogAccess(state, ctx.token)
+    row = _build_record(ctx, state, access, deploy, ctx.server_dependencies.clock.wall_ms())
     return DeployResponse(
         **msgspec.structs.asdict(row),
         index=state.index,

@@ -18,12 +18,13 @@ from reconciler.api.server.deploy_events import (
 from reconciler.api.server.endpoint_definitions import RequestContext, cancel_on_disconnect
 from reconciler.api.server.error_responses import error_to_problem_details
 from reconciler.api.server.frame_batching import batch_frames
+from reconciler.api.server.log_access import LogAccess
 from reconciler.api.sse import cancel_and_wait, encode_sse_event
 from reconciler.api.types.rows import DetachedDeployResponse, QueuedDeployRejectedEvent
 from reconciler.errors import MillError, Unavailable
 from reconciler.executor.leader.admission.predeploy_builds import ProgressCallback
 from reconciler.executor.requests import PreDeployBuildFailedError, PreDeployMessage
-from reconciler.fsm.events import DeployFailedEvent, Event
+from reconciler.fsm.events import BuildOutputEvent, DeployFailedEvent, Event
 
 
 async def start_and_respond(
@@ -38,7 +39,9 @@ async def start_and_respond(
     step = await cancel_on_disconnect(ctx.request, anext(steps))
     if not isinstance(step, str) and call.wait and not call.detach:
         return responses.event_stream_response(
-            ctx, stream_queued_deploy(ctx, step, steps), release=steps.aclose
+            ctx,
+            stream_queued_deploy(ctx, step, steps, lambda _name: True),  # the caller's own deploy
+            release=steps.aclose,
         )
     while not isinstance(step, str):
         step = await cancel_on_disconnect(ctx.request, anext(steps))
@@ -65,9 +68,10 @@ async def stream_queued_deploy(
     ctx: RequestContext,
     first: PreDeployMessage | None,
     steps: AsyncGenerator[PreDeployMessage | str, None],
+    can_read_output: Callable[[str], bool],
 ) -> AsyncGenerator[bytes, None]:
     """Stream queue and build progress, followed by the deploy's events or the reason why it did not
-    start.
+    start. `can_read_output` selects the workloads whose builds' output is shown.
     """
     if first is not None:
         yield encode_sse_event("progress", first)
@@ -76,7 +80,7 @@ async def stream_queued_deploy(
         async for step in steps:
             if isinstance(step, str):
                 deploy_id = step
-            else:
+            elif not isinstance(step, BuildOutputEvent) or can_read_output(step.service):
                 yield encode_sse_event("progress", step)
     except Unavailable:  # no longer the leader: the client retries
         return
@@ -95,7 +99,7 @@ async def stream_queued_deploy(
                     failure.alloc,
                     failure.node,
                     failure.reason,
-                    failure.logs,
+                    failure.logs if can_read_output(failure.service) else (),
                 ),
             ).to_wire_format(),
         )
@@ -140,8 +144,12 @@ def stream_deploy_events(
 async def _encode_deploy_events(
     ctx: RequestContext, deploy_id: str, after: int
 ) -> AsyncGenerator[bytes, None]:
+    access = LogAccess(ctx.local_cluster_state, ctx.token)
+    deploy = ctx.local_cluster_state.deploys.get(deploy_id)
     async for item in follow_deploy_with_progress(ctx.server_dependencies, deploy_id, after):
         if isinstance(item, Event):
-            yield encode_deploy_event(item)
-        else:
+            yield encode_deploy_event(access.redact_event(item))
+        elif not isinstance(item, BuildOutputEvent) or access.can_read_in_deploy(
+            item.service, deploy
+        ):
             yield encode_sse_event("progress", item)
