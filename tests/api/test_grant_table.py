@@ -1,4 +1,4 @@
-"""Try every endpoint of the API and the web UI with each kind of grant.
+"""Try every endpoint of the API and the web UI with each kind of limited token.
 
 The tables are written out, so that a new endpoint, page or form fails here until it has a row.
 """
@@ -9,6 +9,7 @@ import ast
 import inspect
 import re
 from collections.abc import AsyncIterator
+from itertools import product
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -19,6 +20,7 @@ from msgspec.structs import force_setattr
 
 from reconciler.api.server.app import CALLS
 from reconciler.api.server.web_ui_interface import SHELL_PATH_PREFIX
+from reconciler.api.types.rows import LogRow
 from reconciler.executor.containerd.client import ContainerdClient
 from reconciler.executor.storage.disk_space_guard import DiskSpaceGuard
 from reconciler.executor.storage.git_repository_store import RepositoryStore
@@ -26,7 +28,7 @@ from reconciler.executor.storage.hosted_git_repositories import HostedRepositori
 from reconciler.executor.storage.image_push import ClusterImageRegistry
 from reconciler.executor.storage.image_store import PushedImageStore
 from reconciler.fsm import commands as c
-from reconciler.fsm.state_records import Grant
+from reconciler.fsm.state_records import DeployFailure, Grant, ReleaseGates
 from reconciler.ui import form_actions, pages
 from reconciler.ui.app import UI_PATH_PREFIXES
 from reconciler.ui.assets import ASSET_CONTENT_TYPES
@@ -53,7 +55,8 @@ UNUSED_DEPENDENCY: Any = None
 class Kind(NamedTuple):
     """A token's grants, and the sources for which it has each right.
 
-    `repositories` are the projects whose image repository it may use.
+    `repositories` are the projects whose image repository it may use. `limits` are the fields of a
+    token without grants. `plan` adds to `change`.
     """
 
     grants: tuple[Grant, ...]
@@ -61,8 +64,12 @@ class Kind(NamedTuple):
     shell: str = ""
     approve: str = ""
     repositories: str = ""
+    limits: dict[str, object] | None = None
+    plan: str = ""
 
     def has(self, right: str, source: str) -> bool:
+        if right == "plan" and self.has("change", source):
+            return True
         return right != "never" and source in getattr(self, right).split()
 
 
@@ -89,9 +96,11 @@ KINDS = {
         *(SOURCES, "blog-staging", SOURCES, "shop blog"),
     ),
     "no services": Kind((Grant(projects=("wiki",), approves=True),)),
-    "project token": Kind((), WHOLE_SHOP, WHOLE_SHOP, "", "shop"),
+    "project token": Kind((), WHOLE_SHOP, WHOLE_SHOP, "", "shop", {"project": "shop"}),
+    "service token": Kind(
+        (), "shop", "shop", limits={"services": ["web-shop", "job-shop"]}, plan=SOURCES
+    ),
 }
-"""`project token` is a token for the project `shop` that has no grants."""
 
 READS = """
     CheckLiveness CheckReadiness CreateLoginLink DownloadClusterCa DownloadDeployReceipts
@@ -100,12 +109,11 @@ READS = """
     ListPipelines ListRegistries ListReleases ListReportedChecks ListRoutes ListSecrets ListServices
     ListSources ListTasks ListVolumes PlanClusterFile PlanRollbackWithData
     PlanServiceRollback PlanSourceCommit PlanSourceResume PlanSourceRollback
-    RehearseService SearchLogs ShowBackupStore ShowCallerToken ShowCertificates ShowCommitProgress
+    RehearseService ShowBackupStore ShowCallerToken ShowCertificates ShowCommitProgress
     ShowDeploy ShowDeployReceipt ShowManifest ShowResourceUsage ShowService ShowSettingHistory
     ShowSource ShowSourceAgeKey ShowStatus ShowTaskOrRun ShowTimeSeries ShowUiSettings ShowVolume
-    StreamAccessLog StreamLogs
 """
-"""The calls that a grant may make as a project's token does."""
+"""The calls that every limited token may make, for every project."""
 OWN_CREDENTIALS = "JoinNode ReceiveWebhook RedeemLoginCode"
 """The public calls that ignore a token."""
 REFUSED = """
@@ -133,9 +141,14 @@ class Probe(NamedTuple):
 
 
 SCOPED: dict[str, list[Probe]] = {
+    "StreamLogs": [
+        Probe("change", f"/v1/logs/{{{name}}}") for name in ("web", "job", "alloc", "run")
+    ],
+    "SearchLogs": [Probe("change", "/v1/logs?name={web}&name={job}&since=1h")],
+    "StreamAccessLog": [Probe("change", "/v1/access?service={web}")],
     "StartDeploy": [Probe("change", "/v1/deploy?detach=true{environment}", "{manifest}")],
-    "PlanDeploy": [Probe("change", "/v1/plan?prune=false{environment}", "{manifest}")],
-    "RehearseDeploy": [Probe("change", "/v1/rehearse?prune=false{environment}", "{manifest}")],
+    "PlanDeploy": [Probe("plan", "/v1/plan?prune=false{environment}", "{manifest}")],
+    "RehearseDeploy": [Probe("plan", "/v1/rehearse?prune=false{environment}", "{manifest}")],
     "RestartServices": [Probe("change", "/v1/services/{web}/restart?detach=true")],
     "RestartServicesAlias": [Probe("change", "/v1/restart/{web}?detach=true")],
     "RollbackServices": [
@@ -182,7 +195,12 @@ SCOPED: dict[str, list[Probe]] = {
     "ResolveHotfix": [Probe("approve", "/v1/hotfixes/{web}/resolve?hotfix=d-0")],
     "PlanHotfixResolution": [Probe("approve", "/v1/hotfixes/{job}/resolve/plan")],
 }
-"""The calls that one grant must cover."""
+"""The calls that a token's limit must cover."""
+PROTECTED_CALLS = """
+    ScaleService StartMaintenance EndMaintenance DiscardHotfix PlanHotfixDiscard ResolveHotfix
+    PlanHotfixResolution
+"""
+"""The calls of `SCOPED` that need an admin if the source is protected."""
 
 FORMS = {
     "/services/{web}/restart": "change",
@@ -279,11 +297,14 @@ async def tokens(projects: GrantedProjects, tmp_path: Path) -> AsyncIterator[dic
                 node="node-1",
             )
         )
-    created = await projects.api.post("/v1/tokens", json={"role": "deploy", "project": "shop"})
-    yield {
-        name: await projects.create_token(*kind.grants) if kind.grants else created.json()["token"]
-        for name, kind in KINDS.items()
-    }
+    values = {}
+    for name, kind in KINDS.items():
+        if kind.limits:
+            created = await projects.api.post("/v1/tokens", json={"role": "deploy", **kind.limits})
+            values[name] = created.json()["token"]
+        else:
+            values[name] = await projects.create_token(*kind.grants)
+    yield values
 
 
 def fill_in(text: str, projects: GrantedProjects, source: str) -> str:
@@ -352,6 +373,83 @@ async def test_api_admits_only_what_one_grant_covers(
                 if admitted != KINDS[name].has(right, source):
                     wrong.append(f"{call} {path} {body[:60]}")
     assert wrong == []
+
+
+async def test_protected_source_refuses_every_limited_token_what_needs_an_admin(
+    projects: GrantedProjects, tokens: dict[str, str]
+) -> None:
+    await projects.ledger.propose_command(c.SetReleaseGates("shop", ReleaseGates(protected=True)))
+    changed = make_manifest("shop", 'env { A = "1" }')
+    with_task = make_manifest("shop", top='task "fix" { image = "r.test/a:1" }')
+    wrong = []
+    for name, kind in KINDS.items():
+        client = projects.cluster.cluster.client(token=tokens[name])
+        for call, probes in SCOPED.items():
+            for right, *texts in probes:
+                path, body = (fill_in(text, projects, "shop") for text in texts)
+                needs_admin = call in PROTECTED_CALLS.split() or "retry=" in path
+                request = build_request(client, call, path, body)
+                if await is_admitted(projects, client, request) != (
+                    kind.has(right, "shop") and not needs_admin
+                ):
+                    wrong.append(f"{name}: {call} {path}")
+        for text in (changed, with_task):
+            assert (await projects.send(client, text)).status_code == 403, name
+    assert wrong == []
+    staging = projects.cluster.cluster.client(token=tokens["project token"])
+    assert (await projects.send(staging, with_task, "shop-staging")).status_code == 202
+    assert (await projects.send(projects.api, with_task)).status_code == 202
+
+
+async def record_output(projects: GrantedProjects, source: str) -> str:
+    """Let each kind of log have a line of a source, and return the id of its failed deploy."""
+    web = f"web-{source}"
+    time = "2026-01-01T00:00:00.000000Z"
+    lines = projects.cluster.cluster.nodes[0].logs.lines
+    for container in (fill_in(name, projects, source) for name in ("{alloc}", "{run}")):
+        lines[container] = [LogRow(time, container, "stdout", f"[log of {source}]")]
+    visit = f'{{"service":"{web}/http","path":"[visit of {source}]"}}'
+    lines.setdefault("node-1", []).append(LogRow(time, "", "stdout", visit))
+    await projects.ledger.propose_command(
+        c.SetRunStatus(
+            run=f"run-{source}", status="failed", was="pending", logs=(f"[run of {source}]",)
+        )
+    )
+    projects.failure = DeployFailure(reason="exited", service=web, logs=(f"[deploy of {source}]",))
+    await projects.deploy(source, make_manifest(source.partition("-")[0], 'env { A = "1" }'))
+    return next(
+        deploy.id
+        for deploy in projects.ledger.state.deploys.values()
+        if deploy.failure and deploy.failure.service == web
+    )
+
+
+async def test_every_reading_endpoint_and_page_shows_only_the_lines_that_a_token_covers(
+    projects: GrantedProjects, tokens: dict[str, str]
+) -> None:
+    paths = {"/v1/access", "/v1/logs?project=shop", "/v1/logs?project=blog"}
+    pages = {"/", "/logs", "/tasks", "/deploys", "/events"}
+    for source in SOURCES.split():
+        deploy = await record_output(projects, source)
+        web = f"web-{source}"
+        for endpoint in ENDPOINTS.values():
+            if endpoint.method == "GET" and endpoint.role == "read":
+                names = {"deploys": [deploy], "tasks": [f"job-{source}", f"run-{source}"]}
+                names |= {"sources": [source], "logs": [web, f"run-{source}"]}
+                section = endpoint.path.removeprefix("/v1/").partition("/")[0]
+                paths |= {re.sub(r"{\w+}", n, endpoint.path) for n in names.get(section, [web])}
+        paths.add(f"/v1/events?deploy={deploy}")
+        if source in ("shop", "blog-staging"):
+            pages |= {f"/services/{web}", f"/deploys/{deploy}", f"/tasks/run-{source}"}
+    for name, kind in KINDS.items():
+        client = projects.cluster.cluster.client(token=tokens[name])
+        browser = await sign_in(projects.cluster.cluster, token=tokens[name])
+        text = "".join([(await client.get(path)).text for path in sorted(paths)])
+        html = "".join([(await browser.get(page)).text for page in sorted(pages)])
+        expected = set(product(("log", "visit", "run", "deploy"), kind.change.split()))
+        assert set(re.findall(r"\[(\w+) of ([\w-]+)\]", text)) == expected, name
+        shown = set(re.findall(r"\[(\w+) of ([\w-]+)\]", html))
+        assert {source for _, source in shown} == set(kind.change.split()), name
 
 
 async def test_registry_and_git_admit_only_what_one_grant_covers(

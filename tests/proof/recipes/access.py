@@ -325,3 +325,34 @@ async def set_up_projects(shop: BusyShop, provider: FakeOidcProvider) -> None:
     assert await fetch_status(shop, "blog.staging.example.com") == 401
     (grant,) = (await sign_in(shop, provider, "blog-team")).grants
     assert grant.projects == ("blog",)
+    await check_refusals_of_projects(shop)
+
+
+async def check_refusals_of_projects(shop: BusyShop) -> None:
+    """Try what the set-up for ten projects refuses, with the limits of the blog's team."""
+
+    async def is_waiting() -> bool:
+        return bool(re.search(r"(?m)^wiki .*approval", await shop.run("mill git list")))
+
+    await wait_until(is_waiting, "the wiki waits for an approval", 180)
+    await shop.run("mill git approve wiki")
+    await wait_for_status(shop, "wiki.example.com", 200)
+    token = await add_token(shop, "team --project blog --no-exec --approve")
+    site = SITE.replace("NAME", "blog")
+    task = 'task "fix" { image = "REGISTRY/busy-shop:1"; command = ["true"] }'
+    shop.write("changed/app.mill", site.replace('"v1"', '"v2"'))
+    shop.write("added/app.mill", site + task)
+    deploy = f"mill deploy --yes {shop.home}"
+    expected = {
+        "mill logs web-blog": True,
+        "mill logs web-wiki": False,
+        "mill logs --access web-wiki": False,
+        "mill restart web-wiki-staging": False,
+        "mill git sync wiki": False,
+        "mill exec web-blog -- true": False,
+        "mill scale web-blog=2": False,
+        f"{deploy}/changed/app.mill": False,
+        f"{deploy}/added/app.mill": False,
+        f"{deploy}/added/app.mill --environment blog-staging": True,
+    }
+    assert {command: await is_allowed(shop, token, command) for command in expected} == expected

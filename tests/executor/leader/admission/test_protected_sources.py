@@ -512,3 +512,90 @@ async def test_rollback_by_a_user_restores_the_secret_that_was_committed_with_th
     protect(harness)
     await prod.roll_back()
     assert live_value(harness) == FIRST
+
+
+ON_NETWORK = 'network = "shop"'
+SECRET_USES = {
+    "variable": USES_KEY,
+    "file": 'file "/key" { content = "${secret(api.key)}" }',
+    "build": 'build { secrets = ["api.key"] }',
+}
+
+
+@pytest.mark.parametrize(
+    ("production", "added"),
+    [
+        (SHOP + service_manifest(), service_manifest("worker")),
+        (SHOP + service_manifest(), f'task "fix" {{ image = "{PINNED}"; run = "before" }}'),
+        (service_manifest(extra=ON_NETWORK), service_manifest("other", extra=ON_NETWORK)),
+    ],
+    ids=["service", "task", "named network"],
+)
+async def test_first_use_of_a_protected_network_needs_an_admin(
+    harness: AdmissionHarness, production: str, added: str
+) -> None:
+    await commit(harness, "prod", production)
+    text = production + added
+    protect(harness)
+    with pytest.raises(SourceProtectedError, match=r"the private network of web\S*: source prod"):
+        await harness.admit(text)
+    plan = await harness.admission.plan(DeployRequest(files={"a.mill": text.encode()}))
+    assert "only an admin may give" in str(plan.warnings)
+    await harness.admit(text, origin=ADMIN)
+    await harness.admit(text.replace('"shop"', '"blog"').replace('"web"', '"site"'))
+
+
+@pytest.mark.parametrize("use", SECRET_USES)
+async def test_first_use_of_a_protected_secret_needs_an_admin(
+    harness: AdmissionHarness, use: str
+) -> None:
+    harness.set_secret("api.key", "value")
+    await commit(harness, "prod", WEB)
+    await harness.deploy(OTHER)
+    protect(harness)
+    text = service_manifest("other", extra=SECRET_USES[use])
+    if use == "build":
+        text = text.replace(f'image = "{PINNED}"', "")
+    request = DeployRequest(files={"app.mill": text.encode(), "./": b"f1"})
+    with pytest.raises(SourceProtectedError, match=r"give other the secret api\.key: source prod"):
+        await harness.admission.admit(harness.cluster.state, request)
+
+
+async def test_workload_keeps_the_protected_network_and_secret_that_it_has(
+    harness: AdmissionHarness,
+) -> None:
+    harness.set_secret("api.key-shop", "value")
+    top = 'project = "shop"\n'
+    await commit(harness, "prod", top + WEB)
+    protect(harness)
+    await harness.deploy(top + service_manifest("worker", extra=USES_KEY), origin=ADMIN)
+    await harness.deploy(top + service_manifest("worker", extra=f"{USES_KEY}\nreplicas = 2"))
+    text = top + WEB + service_manifest("api", extra=USES_KEY)
+    await harness.admit(text, owner="prod", origin=DeployTrigger(kind="git", source="prod"))
+
+
+async def test_protected_password_may_guard_another_route_but_not_be_read(
+    harness: AdmissionHarness,
+) -> None:
+    harness.set_secret("api.key", "team:correct horse")
+    guard = 'route "%s.test" { auth = "api.key" }'
+    await commit(harness, "prod", service_manifest(extra=guard % "a"))
+    protect(harness)
+    await harness.deploy(service_manifest("other", extra=guard % "b"))
+    with pytest.raises(SourceProtectedError):
+        await harness.admit(service_manifest("other", extra=f"{guard % 'b'}\n{USES_KEY}"))
+
+
+async def test_environment_keeps_the_shared_secrets_unless_it_is_protected_itself(
+    harness: AdmissionHarness,
+) -> None:
+    harness.set_secret("api.key", "value")
+    await commit(harness, "prod", WEB)
+    protect(harness)
+    set_source(harness, "staging", environment="staging", shared_secrets=("api.*",))
+    await commit(harness, "staging", WEB)
+    text = WEB + service_manifest("worker", extra=USES_KEY)
+    await harness.admit(text, environment_source="staging")
+    set_source(harness, "staging", gates=ReleaseGates(protected=True))
+    with pytest.raises(SourceProtectedError, match="network of web-staging: source staging"):
+        await harness.admit(text, environment_source="staging")
