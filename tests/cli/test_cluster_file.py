@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import random
+import re
 from pathlib import Path
 
 import pytest
@@ -148,6 +149,39 @@ async def test_access_blocks_replace_roles_and_end_the_sessions_of_changed_rules
         assert "need single sign-on" in (await admin.apply("cluster {}\n" + rule)).err
         assert (await admin.apply('cluster {}\nui { host = "mill.test" }\n' + rule)).code == 0
         assert admin.state.ui_settings.access
+
+
+async def test_plan_says_what_a_removed_limit_allows_and_no_blank_list_removes_one(connect) -> None:
+    limits = {
+        'project = ["shop"]': "all projects",
+        'environment = ["previews"]': "all environments",
+        "no_exec = true": "shell access",
+        'services = ["*-shop"]': "all services",
+        'hosts = ["shop.test"]': "all hosts",
+        'approvers = ["ada"]': "all users with the right to approve",
+    }
+    template = """cluster {}
+ui { host = "mill.test" }
+access "a" { group = ["team"]\n%s\n%s\n%s\n}
+source "prod" {\n%s\n%s\ngate { approval = true\n%s\n}\n}
+"""
+    text = template % tuple(limits)
+    async with connect() as admin, run_oidc_provider(0) as provider:
+        text = text.replace('host = "mill.test"', f'issuer = "{provider.url}"; client_id = "mill"')
+        assert (await admin.apply(text)).code == 0
+        applied = await admin.export()
+        for line, allowed in limits.items():
+            result = await admin.apply(text.replace(line, ""))
+            assert f".{line} → {allowed}  (needs --prune)" in result.out
+            assert f"(and so allow {allowed})" in result.err
+            for blank in ("[]", '[""]', '[" "]'):
+                attribute = line.split()[0]
+                result = await admin.apply(text.replace(line, f"{attribute} = {blank}"), "--prune")
+                assert result.code or blank != "[]"
+                assert re.search(rf"{attribute} += ", await admin.export()), blank
+            assert (await admin.apply(text)).code == 0
+        assert await admin.export() == applied
+        assert "→" not in (await admin.apply("cluster {}", "--prune")).out
 
 
 def generate_commands(draw: random.Random, issuer: str) -> list[list[str]]:

@@ -61,12 +61,12 @@ TEXT = st.text(st.sampled_from('$%{}"\\ \n\ta#é\u202e\U0001f600\x7f'), max_size
 @pytest.mark.slow
 @given(st.dictionaries(st.sampled_from(["a", "long_name", "a.b", "for"]), TEXT), st.lists(TEXT))
 @settings(max_examples=60)
-def test_any_text_survives_an_export_which_is_formatted(variables, approvers) -> None:
+def test_any_text_survives_an_export_which_is_formatted(variables, checks) -> None:
     exported = {
         "cluster": {},
         "source a": {"path": "/x", "privileged": True},
         "source a variables": variables,
-        "source a gate": {"after_requests": 3, "approvers": tuple(approvers)},
+        "source a gate": {"after_requests": 3, "checks": tuple(checks)},
     }
     text = format_cluster_file(exported)
     result = read_cluster_file("cluster.mill", text.encode())
@@ -87,6 +87,11 @@ def test_any_text_survives_an_export_which_is_formatted(variables, approvers) ->
         ('source "a" { gate { checks = "test" } }', "must be a list", '["test"]'),
         ('source "a" { gate { window = ["9-15"] } }', "", ""),
         ('source "a" { previews { max = 3 } }', "requires `host`", ""),
+        ('access "a" { group = ["g"]; project = [] }', "must not be empty", "all projects"),
+        ('access "a" { group = ["g"]; environment = [] }', "must not be empty", "whole block"),
+        ('source "a" { services = [] }', "`services` must not be empty", "all services"),
+        ('source "a" { hosts = [] }', "must not be empty", "all hosts"),
+        ('source "a" { gate { approvers = [] } }', "must not be empty", "right to approve"),
         ('source "A" {}', "invalid source name", "lowercase"),
         ("cluster {}", "already set at line 1", ""),
         ('service "web" { image = "x" }', "same file as a `cluster` block", "separate files"),

@@ -33,8 +33,9 @@ class ClusterFileRequest(msgspec.Struct, frozen=True, kw_only=True, forbid_unkno
 class SettingChangeRow(msgspec.Struct, frozen=True, kw_only=True):
     """A change to one setting, such as `source.prod.gate.after`, or to a whole source or folder.
 
-    `before` and `after` are values for display, or "" for the default. `needs` lists the options
-    without which the change is refused.
+    `before` and `after` are values for display, or "" for the default. For a removed limit,
+    `after` says what is then allowed. `needs` lists the options without which the change is
+    refused.
     """
 
     setting: str

@@ -18,13 +18,15 @@ _LISTS_THAT_GUARD_OR_PLACE = frozenset({("gate", "checks"), ("node", "labels")})
 class SettingChange(NamedTuple):
     """A difference in one attribute, or a named block that is added or removed (`attribute` is "").
 
-    A value is None if the attribute has its default, or its block is absent.
+    A value is None if the attribute has its default, or its block is absent. If a limit is removed
+    from a block that stays, `now_allowed` says what is allowed without it.
     """
 
     path: BlockPath
     attribute: str
     before: SettingValue | None
     after: SettingValue | None
+    now_allowed: str = ""
 
     @property
     def setting(self) -> str:
@@ -40,7 +42,7 @@ class SettingChange(NamedTuple):
             "" if value is None or not self.attribute else _shorten(format_value(value))
             for value in (self.before, self.after)
         )
-        return before, after
+        return before, after or self.now_allowed
 
     def describe(self) -> str:
         """Return the change in one line, such as `change source.prod.branch "v1" → "v2"`."""
@@ -58,10 +60,15 @@ def diff_settings(before: ClusterSettings, after: ClusterSettings) -> Iterator[S
         old, new = before.get(path.key), after.get(path.key)
         if (old is None) != (new is None) and path.kind in ("source", "folder", "access"):
             yield SettingChange(path, "", *(None if block is None else "" for block in (old, new)))
+        settings = BLOCK_KINDS[path.kind].attributes
+        is_block_kept = new is not None
         old, new = old or {}, new or {}
-        for attribute in dict.fromkeys((*BLOCK_KINDS[path.kind].attributes, *old, *new)):
-            if old.get(attribute) != new.get(attribute):
-                yield SettingChange(path, attribute, old.get(attribute), new.get(attribute))
+        for attribute in dict.fromkeys((*settings, *old, *new)):
+            if old.get(attribute) == new.get(attribute):
+                continue
+            is_lifted = is_block_kept and attribute in settings and attribute not in new
+            allowed = settings[attribute].unlimited if is_lifted else ""
+            yield SettingChange(path, attribute, old.get(attribute), new.get(attribute), allowed)
 
 
 def is_removal(change: SettingChange, stated: ClusterSettings) -> bool:

@@ -222,7 +222,7 @@ def _read_value(setting: Setting, cursor: ManifestReadCursor, value: SyntaxValue
         case "choice":
             return str(value_parsers.make_choice_parser(*setting.choices)(cursor, value))
         case "list":
-            return tuple(text for text, _ in value_parsers.read_string_list(cursor, value))
+            return _read_list(setting, cursor, value)
         case "emails":
             return tuple(value_parsers.read_string(cursor, item) for item in items)
         case "schedules":
@@ -231,6 +231,18 @@ def _read_value(setting: Setting, cursor: ManifestReadCursor, value: SyntaxValue
             return _read_text(setting, cursor, value)
         case _:
             assert_never(setting.kind)
+
+
+def _read_list(setting: Setting, cursor: ManifestReadCursor, value: SyntaxValue) -> tuple[str, ...]:
+    items = tuple(text for text, _ in value_parsers.read_string_list(cursor, value))
+    if setting.unlimited and not items:
+        raise InvalidValueError(
+            value.start,
+            "must not be empty",
+            f"list a name, or remove the whole block; to allow {setting.unlimited}, remove only "
+            "this attribute",
+        )
+    return items
 
 
 def _read_schedule(cursor: ManifestReadCursor, value: SyntaxValue) -> str:

@@ -30,12 +30,16 @@ ValueKind = Literal[
 
 
 class Setting(NamedTuple):
-    """The type and default of an attribute."""
+    """The type and default of an attribute.
+
+    For a limit, `unlimited` says what is allowed without it. Such a list must not be empty.
+    """
 
     kind: ValueKind = "string"
     default: SettingValue = ""
     is_required: bool = False
     choices: tuple[str, ...] = ()
+    unlimited: str = ""
 
 
 class BlockKind(NamedTuple):
@@ -65,6 +69,8 @@ _SOURCE_SETTINGS_WITH_OWN_SYNTAX = {
     "forge_url": _URL,
     "forge_token": _SECRET,
     "auth": _SECRET,
+    "services": Setting("list", (), unlimited="all services"),
+    "hosts": Setting("list", (), unlimited="all hosts"),
 }
 
 
@@ -108,9 +114,9 @@ BLOCK_KINDS = {
         "access set",
         {
             "group": Setting("list", (), is_required=True),
-            "project": _LIST,
-            "environment": _LIST,
-            "no_exec": _FLAG,
+            "project": Setting("list", (), unlimited="all projects"),
+            "environment": Setting("list", (), unlimited="all environments"),
+            "no_exec": Setting("bool", False, unlimited="shell access"),
             "approve": _FLAG,
         },
         is_named=True,
@@ -152,7 +158,7 @@ BLOCK_KINDS = {
             "window": Setting("schedules", ()),
             "timezone": Setting("timezone"),
             "approval": _FLAG,
-            "approvers": _LIST,
+            "approvers": Setting("list", (), unlimited="all users with the right to approve"),
             "protected": _FLAG,
         },
     ),
