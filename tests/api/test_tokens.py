@@ -14,9 +14,11 @@ from reconciler.api.client import Client
 from reconciler.api.client.connection import RequestRejectedError
 from reconciler.api.token_formats import derive_root_token, parse_join_token
 from reconciler.api.types.tokens import CreateTokenRequest
+from reconciler.fsm import commands as c
+from reconciler.fsm.apply_tokens import MAX_TOKENS
 from reconciler.fsm.codec import encode_state_snapshot
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import DeployTrigger
+from reconciler.fsm.state_records import DeployTrigger, Token
 from reconciler.pki.certificates import certificate_fingerprint
 from tests.api.cluster import CLUSTER_KEY, TOKENS, ApiTestCluster, complete_deploy
 
@@ -301,3 +303,24 @@ async def test_read_token_gets_a_login_link_but_only_as_a_bearer(
     for header in (f"Basic {token}", "Bearer"):
         response = await api.post("/v1/session", headers={"authorization": header})
         assert response.json()["detail"] == "the request has no bearer token"
+
+
+async def test_expired_tokens_do_not_count_towards_the_limit(
+    cluster: ApiTestCluster, api: httpx.AsyncClient
+) -> None:
+    node = cluster.nodes[0]
+    for number in range(MAX_TOKENS - len(node.state.tokens)):
+        expires_ms = cluster.clock.wall_ms() + 60_000 if number < 2 else 0
+        token = Token(id=f"t-{number}", sha256=f"{number:064}", role="read", expires_ms=expires_ms)
+        await node.ledger.propose_command(c.CreateToken(token))
+    valid = node.state.tokens.keys() - {"t-0", "t-1"}
+
+    async def create() -> bool:
+        response = await api.post("/v1/tokens", json={"role": "read"})
+        assert response.is_success or "limit of 1000 tokens" in response.text
+        return response.is_success
+
+    assert not await create()
+    cluster.clock.advance(61)
+    assert [await create() for _ in range(3)] == [True, True, False]
+    assert valid <= node.state.tokens.keys()

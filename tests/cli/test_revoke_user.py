@@ -18,7 +18,7 @@ from reconciler.versioned_structs import FORMAT
 from tests.api.cluster import ApiTestCluster, running_cluster
 from tests.cli.conftest import CliResult, CliRunner
 from tests.ui.oidc_provider import FakeOidcProvider
-from tests.ui.sign_on import is_signed_in, oidc, sign_in_as
+from tests.ui.sign_on import complete_oidc_flow, is_signed_in, oidc, sign_in_as
 
 __all__ = ["oidc"]
 
@@ -125,6 +125,27 @@ async def test_approval_of_an_expired_session_ends_and_remaining_rights_are_name
     assert "no token or approval matches alice\n" in result.out
     assert "mill git gate prod --approvers bob,ci" in result.out
     assert "let ccccccc bypass the gates of prod" in result.out
+
+
+async def test_sessions_without_an_address_are_listed_if_an_address_matches_nothing(
+    mill: CliRunner, cluster: ApiTestCluster, oidc: FakeOidcProvider
+) -> None:
+    await sign_in_as(cluster, oidc, "bob@example.com", "staff")
+    oidc.claims = {
+        "email": "alice@example.com",
+        "email_verified": False,
+        "preferred_username": "asmith",
+        "groups": ["staff"],
+    }
+    await complete_oidc_flow(cluster, oidc)
+    listing = "these sessions have no verified address: asmith; if one"
+    result = await revoke(mill, "--user", "alice@example.com", "--yes")
+    assert (bool(result.code), listing in result.err) == (True, True)
+    await create(cluster, "alice")
+    assert listing in (await revoke(mill, *ALICE, "--yes")).out
+    assert "asmith" not in (await revoke(mill, "--user", "bob@example.com", "--yes")).out
+    result = await revoke(mill, *ALICE, "--user", "asmith", "--yes")
+    assert (result.code, listing in result.out) == (0, False)
 
 
 async def test_address_that_remains_an_approver_is_named_although_only_the_name_was_given(
