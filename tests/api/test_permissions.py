@@ -163,7 +163,8 @@ async def test_every_endpoint_enforces_the_permission_table(cluster: ApiTestClus
     }
     actual, expected = {}, {}
     for number, endpoint in enumerate(CALLS):
-        permission = PERMISSIONS[required_permission(endpoint)]
+        is_log = endpoint.streams == "LogRow"  # `test_grant_table.py` has limited tokens' logs
+        permission = PERMISSIONS["clone" if is_log else required_permission(endpoint)]
         # Invalid tokens are rejected before routing, so each endpoint only tries a sample of them.
         for credential in (
             "nothing",

@@ -59,7 +59,7 @@ def diff_settings(before: ClusterSettings, after: ClusterSettings) -> Iterator[S
     for path in sort_blocks(before, after):
         old, new = before.get(path.key), after.get(path.key)
         if (old is None) != (new is None) and path.kind in ("source", "folder", "access"):
-            yield SettingChange(path, "", *(None if block is None else "" for block in (old, new)))
+            yield SettingChange(path, "", None if old is None else "", None if new is None else "")
         settings = BLOCK_KINDS[path.kind].attributes
         is_block_kept = new is not None
         old, new = old or {}, new or {}
