@@ -17,10 +17,10 @@ from reconciler.fsm.state_records import Token
 from reconciler.fsm.token_replacement import format_replacement_command
 from reconciler.git.sources.signing_key_expiry import list_signing_key_expiries
 from reconciler.language.alarm_kinds import AlarmKind
-from reconciler.language.value_formatting import format_approximate_duration
 from reconciler.pki.certificates import certificate_expiry_time
 from reconciler.util.clock import format_rfc3339
 from reconciler.util.containment import contain
+from reconciler.util.durations import format_human_duration
 
 DAY_MS = 86_400_000
 WARNING_MS, TOKEN_LIFETIME_DIVISOR = 14 * DAY_MS, 4
@@ -102,7 +102,7 @@ def evaluate_clock_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
             AlarmKind.MACHINE,
             state.cluster,
             "failed",
-            f"the clock is {format_approximate_duration((state.time_ms - now_ms) / 1000)} behind "
+            f"the clock is {format_human_duration((state.time_ms - now_ms) / 1000)} behind "
             f"the cluster's newest record, of {format_rfc3339(state.time_ms)[:19]}Z",
             impact="scheduled backups do not run",
             hint="if the clock is right, the records are corrected within an hour, provided that "

@@ -22,9 +22,9 @@ from reconciler.fsm.node_versions import (
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Node
 from reconciler.language.alarm_kinds import AlarmKind
-from reconciler.language.value_formatting import format_approximate_duration
 from reconciler.util.clock import format_rfc3339
 from reconciler.util.containment import contain
+from reconciler.util.durations import format_human_duration
 from reconciler.version import VERSION
 
 CLOCK_SKEW_THRESHOLD_MS = 10_000
@@ -91,7 +91,7 @@ def evaluate_machine_alarms(state: State, observed: AlarmEvaluationInputs) -> It
             )
             if abs(report.clock_skew_ms) >= CLOCK_SKEW_THRESHOLD_MS:
                 skew = (
-                    f"{format_approximate_duration(abs(report.clock_skew_ms) / 1000)} "
+                    f"{format_human_duration(abs(report.clock_skew_ms) / 1000)} "
                     f"{'ahead of' if report.clock_skew_ms > 0 else 'behind'}"
                 )
                 yield _host_check_alarm(

@@ -10,7 +10,7 @@ from reconciler.alarms.alarm import format_name_list, make_alarm
 from reconciler.alarms.rollback_announcements import ANNOUNCEMENT_LIFETIME_MS, RollbackAnnouncement
 from reconciler.executor.rpc.leaderless_periods import LeaderlessPeriod
 from reconciler.language.alarm_kinds import AlarmKind
-from reconciler.language.value_formatting import format_approximate_duration
+from reconciler.util.durations import format_human_duration
 
 MIN_LOSS_MS = 30_000
 """An election, or the restart of an agent that the quorum needs, takes less time."""
@@ -40,7 +40,7 @@ def list_quorum_announcements(
         is_recent = REPORT_DELAY_MS <= now_ms - end_ms <= ANNOUNCEMENT_LIFETIME_MS
         if not (has_majority and is_recent and 0 < start_ms <= end_ms - MIN_LOSS_MS):
             continue
-        duration = format_approximate_duration((end_ms - start_ms) / 1000)
+        duration = format_human_duration((end_ms - start_ms) / 1000)
         restarted = format_name_list([node for node, item in by_node.items() if not item.start_ms])
         alarm = make_alarm(
             AlarmKind.MAJORITY,

@@ -74,14 +74,6 @@ def format_stop_timeout(ms: int) -> str:
     return format_duration(DEFAULT_STOP_TIMEOUT_MS if ms == STATED_DEFAULT_STOP_TIMEOUT_MS else ms)
 
 
-def format_approximate_duration(seconds: float) -> str:
-    """Format seconds for a message, rounded down: `90 s`, `10 min`, `5 h`, `3 days`."""
-    for unit, unit_s in (("days", 86_400), ("h", 3_600), ("min", 60)):
-        if seconds >= 2 * unit_s:
-            return f"{int(seconds // unit_s)} {unit}"
-    return f"{int(seconds)} s"
-
-
 def format_template(parts: Template) -> str:
     """Format a template (text with secret and service references) as a quoted manifest string.
 

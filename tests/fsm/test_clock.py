@@ -83,7 +83,7 @@ def test_tokens_and_silences_keep_their_intended_lifetimes(ahead: PlanningCluste
 
 def test_alarm_names_the_clock_until_the_correction(ahead: PlanningCluster) -> None:
     (alarm,) = active_alarms(ahead, later_ms=NOW_MS - ahead.state.time_ms).values()
-    assert "the clock is 29 days behind" in alarm.summary
+    assert "the clock is 30 days behind" in alarm.summary
     ahead.state = correct(ahead.state)
     assert active_alarms(ahead) == {}
 

@@ -23,7 +23,7 @@ def compare_transcript(world, name, *commands):
         result = User(world.cluster, "", ADMIN_TOKEN).run(f"mill {command}")
         text += f"$ mill {command}\n{result.text.rstrip()}\n[exit code {result.code}]\n\n"
         world.settle()
-    text = re.sub(r"\d{4}-\d\d-\d\d[T ][\d:.]+Z?|\b\d+(\.\d+)?[smhd]\b", "TIME", text)
+    text = re.sub(r"\d{4}-\d\d-\d\d[T ][\d:.]+Z?|\b(\d+(\.\d+)?[smhd])+\b", "TIME", text)
     # Numbered by their first use, so that a wrong ID still shows.
     ids = {}
     text = re.sub(

@@ -22,7 +22,7 @@ from reconciler.api.tls import describe_tls_error
 from reconciler.errors import MillError, Unavailable
 from reconciler.executor.requests import JoinRequest, JoinResponse
 from reconciler.fsm.node_versions import LOCAL_VERSION
-from reconciler.language.value_formatting import format_approximate_duration
+from reconciler.util.durations import format_human_duration
 from reconciler.versioned_structs import DECODE_ERRORS
 
 JOIN_REQUEST_TIMEOUT_S = 20.0
@@ -77,7 +77,7 @@ async def fetch_cluster_ca(
         ahead_s = time.time() - parsedate_to_datetime(response.headers.get("date", "")).timestamp()
         if abs(ahead_s) >= MAX_CLOCK_SKEW_S:
             warn(
-                f"this machine's clock is {format_approximate_duration(abs(ahead_s))} "
+                f"this machine's clock is {format_human_duration(abs(ahead_s))} "
                 f"{'ahead of' if ahead_s > 0 else 'behind'} that of {address}; on the machine "
                 "with the wrong time, run: timedatectl set-ntp true"
             )

@@ -31,7 +31,7 @@ from reconciler.executor.agent.backups.restic import (
 )
 from reconciler.executor.rpc.messages import BackupJobReport, ClusterBackupRequest
 from reconciler.fsm.state_records import RivalCluster
-from reconciler.language.value_formatting import format_approximate_duration
+from reconciler.util.durations import format_human_duration
 
 log = structlog.get_logger()
 
@@ -362,4 +362,4 @@ def _describe_backups(snapshots: Sequence[ResticSnapshot]) -> str:
 
 
 def _format_age(snapshot: ResticSnapshot) -> str:
-    return f"{format_approximate_duration(time.time() - snapshot.started_at_ms / 1000)} ago"
+    return f"{format_human_duration(time.time() - snapshot.started_at_ms / 1000)} ago"

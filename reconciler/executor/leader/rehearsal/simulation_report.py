@@ -11,6 +11,8 @@ from typing import Literal
 
 import msgspec
 
+from reconciler.util.durations import format_human_duration
+
 MIN_NOTICEABLE_S = 0.05
 MAX_REPORTED_FAULTS = 3
 """The number of faults listed in a summary, each the worst of its kind."""
@@ -178,4 +180,4 @@ def summarize_rehearsal(
 
 
 def _format_seconds(value: float) -> str:
-    return f"{value:.1f} s" if value < 9.95 else f"{value:.0f} s"
+    return format_human_duration(value, tenths_below_s=9.95)
