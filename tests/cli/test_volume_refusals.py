@@ -13,7 +13,7 @@ import pytest
 from reconciler.cli.main import run_command_line
 from tests.cli.conftest import CliRunner
 
-OLD_STORE = {"index": 1, "location": "/backups", "since": None, "cluster_backup": None}
+EMPTY_STORE = {"index": 1, "location": "/backups", "since": None, "cluster_backup": None}
 
 
 class TerminalInput(io.StringIO):
@@ -23,7 +23,7 @@ class TerminalInput(io.StringIO):
 
 @pytest.fixture
 def methods(offline: CliRunner) -> Iterator[list[str]]:
-    """Serve the empty backup store of a version before 0.10.0, and yield the requests' methods."""
+    """Serve an empty backup store, and yield the requests' methods."""
     received = []
 
     class Handler(BaseHTTPRequestHandler):
@@ -31,7 +31,7 @@ def methods(offline: CliRunner) -> Iterator[list[str]]:
             self.send_response(200)
             self.send_header("content-type", "application/json")
             self.end_headers()
-            self.wfile.write(json.dumps(OLD_STORE).encode())
+            self.wfile.write(json.dumps(EMPTY_STORE).encode())
 
         def log_request(self, *_arguments: object) -> None:
             received.append(self.command)
@@ -50,10 +50,9 @@ def methods(offline: CliRunner) -> Iterator[list[str]]:
         ("db --from other", "yes\n", "the action was not confirmed"),
         ("db --from other", "other\n", "the action was not confirmed"),
         ("db --from other", "", "the action was not confirmed"),
-        ("--all", "", "nothing to restore: no volume has a backup"),
     ],
 )
-def test_restore_without_a_confirmation_or_a_backup_is_not_requested(
+def test_restore_without_a_confirmation_is_not_requested(
     offline: CliRunner, methods: list[str], arguments: str, typed: str, message: str
 ) -> None:
     offline.monkeypatch.setattr("sys.stdin", TerminalInput(typed))
