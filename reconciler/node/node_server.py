@@ -56,7 +56,7 @@ from reconciler.executor.agent.host_directory_mounts import HostDirectoryChecker
 from reconciler.executor.agent.http_error_counts import COUNT_RESPONSES
 from reconciler.executor.agent.logs import LogStore
 from reconciler.executor.agent.metrics import METRICS_RPC, MetricsCollector, read_machine_usage
-from reconciler.executor.agent.rescue_rpcs import RescueRpcServer
+from reconciler.executor.agent.rescue_rpcs import DatabaseSearchServer, RescueRpcServer
 from reconciler.executor.agent.server import (
     UNLEASED_HEARTBEAT_INTERVAL_S,
     AgentServer,
@@ -101,6 +101,7 @@ from reconciler.executor.leader.nodes.join import NodeJoinOperations
 from reconciler.executor.leader.nodes.sole_copies import list_sole_copies
 from reconciler.executor.leader.volumes.move_and_delete import VolumeOperations
 from reconciler.executor.leader.volumes.rescue_advice import is_disposable, is_orphan_disposable
+from reconciler.executor.leader.volumes.unsaved_databases import UnsavedDatabaseFinder
 from reconciler.executor.rpc.grpc_channels import PeerCredentials
 from reconciler.executor.rpc.messages import INGRESS_LOG, AgentReport
 from reconciler.executor.rpc.peer_client import (
@@ -109,6 +110,7 @@ from reconciler.executor.rpc.peer_client import (
     PeerClient,
     RpcHandlers,
 )
+from reconciler.executor.rpc.rescue_messages import FIND_DATABASES_RPC
 from reconciler.executor.storage.disk_space_guard import DiskSpaceGuard
 from reconciler.executor.storage.git_repository_store import RepositoryStore
 from reconciler.executor.storage.hosted_git_repositories import (
@@ -729,6 +731,9 @@ class NodeServer:
             get_memory_usage=lambda: collect_memory_usage(self.leadership.agents),
             sealer=SecretEncryptor(self.cluster_key, os.urandom),
             repositories=HotfixRepositories(self.ledger, self.poller, self._read_secret),
+            find_unsaved_databases=UnsavedDatabaseFinder(
+                PeerClient(self.ledger, self.credentials), lambda: self.leadership.agents
+            ).find,
             image_volumes=ImageVolumeCache(
                 self.image_catalog.declared_volumes,
                 lambda: self.leadership.agents.all_connections() if self.leadership.agents else (),
@@ -918,6 +923,7 @@ class NodeServer:
             ),
         )
         builder = await self._create_builder()
+        assert self.images is not None, "created with the runtime"
         handlers: RpcHandlers = {
             HEALTHY_ALLOCS_RPC: supervisor.list_healthy_allocs,
             INGRESS_READINESS_RPC: self.departure.report_readiness,
@@ -934,6 +940,7 @@ class NodeServer:
             **self.outside.rpc_handlers,
             **self.volumes.rpc_handlers,
             **RescueRpcServer(self.config.name, self.volumes).rpc_handlers,
+            FIND_DATABASES_RPC: DatabaseSearchServer(self.images.store.client).find_databases,
             **self._create_image_endpoint().handlers,
             **builder.rpc_handlers,
             START_BUILDKIT_RPC: partial(start_buildkit, builder.sandbox),

@@ -138,7 +138,7 @@ def write_old_app(home: Path, registry: str) -> None:
         "config.json": json.dumps(KEPT_VARIABLES | OLD_ADDRESSES),
         "old.sql": OLD_DATABASE,
         "old.mill": f'service "old" {{\n  image = "{registry}/postgres:15"\n  port = 5432\n'
-        '  env { POSTGRES_PASSWORD = "old" }\n}\n',
+        '  env { POSTGRES_PASSWORD = "old" }\n  disposable_paths = ["/var/lib/postgresql"]\n}\n',
     }
     for name, text in files.items():
         (home / name).parent.mkdir(parents=True, exist_ok=True)

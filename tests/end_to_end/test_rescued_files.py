@@ -13,7 +13,7 @@ import pytest
 
 from reconciler.api.calls.services import ShowService
 from reconciler.api.calls.volumes import DeleteVolume, ListVolumes
-from tests.end_to_end.conftest import EndToEndCluster, run_cluster
+from tests.end_to_end.conftest import EndToEndCluster, eventually, run_cluster
 from tests.git.push_cluster import UserClone, init_clone
 from tests.images.build import LayerFile, build_image, build_layer, push_image
 from tests.images.busybox import find_busybox
@@ -85,7 +85,9 @@ class User:
         assert code == 0
         return output
 
-    async def push(self, services: Mapping[str, str], *, is_new_version: bool = True) -> str:
+    async def push(
+        self, services: Mapping[str, str], *, is_new_version: bool = True, is_held: bool = False
+    ) -> str:
         self.releases += is_new_version
         await self.clone.commit(
             **{
@@ -98,7 +100,7 @@ class User:
         )
         code, output = await self.clone.git("push", f"{url}/git/shop.git", "main")
         print(output)
-        assert code == 0
+        assert code == is_held
         return output
 
     async def follow_commands(self, warning: str) -> None:
@@ -162,7 +164,18 @@ async def test_uploads_of_flask_and_node_and_an_sqlite_file_survive_a_push(
         await user.push(services)
         for name in services:
             await user.request(name, "first", "precious")
-        output = await user.push(services)
+        refusal = await user.push(services, is_held=True)
+        assert "sqlite has the SQLite database /app/db.sqlite3" in refusal
+        assert await user.request("sqlite", "first") == "precious"
+        await user.mill("git", "sync", "shop", "--allow-unsafe", "sqlite")
+
+        async def has_rescues() -> bool:
+            status = await user.mill("status")
+            return all(find_warnings(status, name) for name in services)
+
+        await eventually(has_rescues)
+        await user.mill("git", "wait", "shop")
+        output = await user.mill("status")
         for name, body in services.items():
             assert await user.request(name, "first") != "precious"
             (warning,) = find_warnings(output, name)
@@ -234,3 +247,33 @@ async def test_files_return_from_each_replica_and_silencing_restarts_nothing(
         for rescue in re.findall(r"web\.\w{8}", await user.mill("volume", "list")):
             await client.call(DeleteVolume(rescue))
         assert not (await client.call(ListVolumes())).left
+
+
+@pytest.mark.slow
+@pytest.mark.stored_data
+async def test_refusal_for_an_sqlite_file_prints_the_steps_that_keep_it(
+    registry: str, tmp_path: Path
+) -> None:
+    files = [
+        LayerFile("bin/busybox", find_busybox().read_bytes(), mode=0o755),
+        LayerFile("app/main.py", b"code"),
+    ]
+    config = {"Cmd": ["/bin/busybox", "httpd", "-fp", "3000"], "WorkingDir": "/app"}
+    push_image(f"http://{registry}", "notes", "v1", build_image([build_layer(files)], config))
+    body = (
+        f'image = "{registry}/notes:v1"; port = 3000; cpu = 0.1; stop_signal = "SIGKILL"\n'
+        'env { RELEASE = "NUMBER" }'
+    )
+    async with run_cluster(tmp_path / "dev", registry, 1) as cluster:
+        user = User(cluster, await init_clone(tmp_path / "shop"))
+        shell = ("exec", "-q", "web", "--", "/bin/busybox", "sh", "-ec")
+        await user.mill("git", "add", "shop")
+        await user.push({"web": body})
+        await user.mill(*shell, r"busybox printf 'SQLite format 3\0precious' > notes")
+        refusal = await user.push({"web": body}, is_held=True)
+        assert "change the app to use /data/notes" in refusal
+        assert "precious" in await user.mill(*shell, "busybox cat notes")
+
+        output = await user.push({"web": body + "\n" + re.findall(r'volume ".*?}', refusal)[0]})
+        await user.follow_commands(find_warnings(output, "web")[0])
+        assert "precious" in await user.mill(*shell, "busybox cat /data/notes")

@@ -59,6 +59,7 @@ from reconciler.executor.leader.rehearsal.simulation_fakes import (
 )
 from reconciler.executor.rpc.messages import AgentRequest, Heartbeat, VolumeSpaceReport
 from reconciler.executor.rpc.peer_client import BACKUP_JOB_RPC, LOGS_RPC, LocalRpcDispatcher
+from reconciler.executor.rpc.rescue_messages import FIND_DATABASES_RPC, FindDatabasesResponse
 from reconciler.executor.storage.image_push import ClusterImageRegistry
 from reconciler.executor.storage.image_rpc_messages import REPLICATE_IMAGE_RPC, ReplicationProgress
 from reconciler.fsm.commands import PushImage
@@ -134,6 +135,10 @@ async def _return_nothing(*_: object) -> tuple[()]:
     return ()
 
 
+async def _find_no_databases(_request: object) -> FindDatabasesResponse:
+    return FindDatabasesResponse()
+
+
 async def _skip_start(_pool: object) -> None:
     """Start no process, because manifests are parsed in this one."""
 
@@ -188,6 +193,7 @@ class NodeProcess:
             CHECK_VOLUME_SOURCE_RPC: _check_volume_source,
             FETCH_VOLUME_RPC: self._fetch_volume,
             START_BUILDKIT_RPC: _start_buildkit,
+            FIND_DATABASES_RPC: _find_no_databases,
             PROBE_OUTSIDE_RPC: lambda targets: cluster.loop.start_in(
                 self, self.node.outside.probe(targets)
             ),

@@ -1,4 +1,4 @@
-"""The requests with which the leader brings a rescue from any node into a volume on this one."""
+"""The requests that foresee a rescue, or bring one from any node into a volume on this node."""
 
 from __future__ import annotations
 
@@ -25,7 +25,11 @@ from reconciler.executor.agent.volumes import (
     sync_filesystem,
     validate_volume_name,
 )
-from reconciler.executor.containerd.file_rescue import get_rescue_limit_bytes
+from reconciler.executor.containerd.client import ContainerdClient
+from reconciler.executor.containerd.file_rescue import (
+    find_written_databases,
+    get_rescue_limit_bytes,
+)
 from reconciler.executor.containerd.rootfs import PARTIAL_SUFFIX
 from reconciler.executor.rpc.peer_client import RpcHandlers, RpcMethod
 from reconciler.executor.rpc.rescue_messages import (
@@ -34,11 +38,15 @@ from reconciler.executor.rpc.rescue_messages import (
     MERGE_RESCUE_RPC,
     DeleteRescueRequest,
     DeleteRescueResponse,
+    FindDatabasesRequest,
+    FindDatabasesResponse,
     MergeRescueRequest,
     MergeRescueResponse,
 )
 from reconciler.util.sizes import format_approximate_size
 
+MAX_CONCURRENT_SEARCHES = 4
+"""Any plan starts searches, which must not occupy all of the node's threads."""
 SEND_RESCUE_RPC = RpcMethod("SendRescue", SendVolumeRequest, VolumeChunk)
 
 
@@ -141,6 +149,20 @@ class RescueRpcServer(msgspec.Struct, frozen=True):
                 f"{self.node}",
                 hint="free disk space there, then try again",
             )
+
+
+class DatabaseSearchServer(msgspec.Struct, frozen=True):
+    """Searches running containers for the databases that a deploy would lose."""
+
+    client: ContainerdClient
+    _searches: asyncio.Semaphore = msgspec.field(
+        default_factory=lambda: asyncio.Semaphore(MAX_CONCURRENT_SEARCHES)
+    )
+
+    async def find_databases(self, request: FindDatabasesRequest) -> FindDatabasesResponse:
+        async with self._searches:
+            databases = await find_written_databases(self.client, request.alloc)
+        return FindDatabasesResponse(databases=tuple(databases))
 
 
 async def _copy_tree(source: Path, destination: Path, option: str) -> None:

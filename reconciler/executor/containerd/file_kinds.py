@@ -49,12 +49,30 @@ def is_disposable_directory(path: str) -> bool:
 
 
 def is_database_file(path: Path) -> bool:
-    """Return True for a database in one regular file. No container may be able to replace it."""
-    if not os.path.lexists(path) or not stat.S_ISREG(path.lstat().st_mode):
+    """Return True for a database in one regular file. The path's directory must be trusted."""
+    try:
+        if not stat.S_ISREG(path.lstat().st_mode):
+            return False
+    except FileNotFoundError:
         return False
-    if path.suffix in _DATABASE_SUFFIXES or os.path.lexists(f"{path}-wal"):
-        return True
-    with path.open("rb", buffering=0) as file:
+    is_named_so = path.suffix in _DATABASE_SUFFIXES or os.path.lexists(f"{path}-wal")
+    return is_named_so or has_sqlite_header(path)
+
+
+def has_sqlite_header(path: Path) -> bool:
+    """Return True for an SQLite database. Raises OSError.
+
+    A container may replace the file at any time, so no link, pipe or device is ever opened.
+    """
+    handle = os.open(path, os.O_PATH | os.O_NOFOLLOW)
+    try:
+        if not stat.S_ISREG(os.fstat(handle).st_mode):
+            return False
+        # A lease on the file would block an ordinary open.
+        descriptor = os.open(f"/proc/self/fd/{handle}", os.O_RDONLY | os.O_NONBLOCK)
+    finally:
+        os.close(handle)
+    with open(descriptor, "rb", buffering=0) as file:
         return file.read(len(_SQLITE_HEADER)) == _SQLITE_HEADER
 
 

@@ -20,10 +20,11 @@ import msgspec
 import structlog
 from msgspec.structs import replace
 
-from reconciler.errors import MillError
+from reconciler.errors import MillError, Unavailable
 from reconciler.executor.containerd.anonymous_volumes import DATA_DIR, METADATA_FILE, SERVICE_LABEL
 from reconciler.executor.containerd.client import ContainerdClient, RuntimeUnavailableError
-from reconciler.executor.containerd.rescue_record import MAX_NAMED_FILES, Rescue
+from reconciler.executor.containerd.generated import containers_pb2
+from reconciler.executor.containerd.rescue_record import MAX_NAMED_FILES, Rescue, WrittenDatabase
 from reconciler.executor.containerd.rootfs import (
     ANONYMOUS_VOLUMES_LABEL,
     SnapshotLayers,
@@ -31,7 +32,11 @@ from reconciler.executor.containerd.rootfs import (
     get_snapshot_mounts,
     list_recorded_mounts,
 )
-from reconciler.executor.containerd.written_files import DirectoryToRescue, WrittenFileSearch
+from reconciler.executor.containerd.written_files import (
+    DirectoryToRescue,
+    WrittenFileSearch,
+    to_valid_text,
+)
 from reconciler.util.disk_limits import compute_disk_reserve_bytes
 from reconciler.util.files import sync_directory, write_private_file
 
@@ -135,7 +140,6 @@ async def _search_and_keep(
     layers = SnapshotLayers(await get_snapshot_mounts(client, container_id))
     if len(layers.directories) < 2:
         return  # the snapshot was lost, and replaced by an empty one
-    workdir = msgspec.json.decode(record.spec.value).get("process", {}).get("cwd", "/")
     template = Rescue(
         id=f"{container_id} {changes[0]}",  # the same for a second attempt after a crash
         service=record.labels.get(SERVICE_LABEL, "") or container_id.rpartition("-")[0],
@@ -145,12 +149,8 @@ async def _search_and_keep(
         has_anonymous_volumes=record.labels.get(ANONYMOUS_VOLUMES_LABEL) != "[]",
     )
 
-    def resolve(path: str) -> PurePosixPath:
-        return PurePosixPath(layers.resolve_symlinks(path))
-
     def search_and_keep() -> list[Rescue]:
-        mounts = {resolve(mount.destination) for mount in list_recorded_mounts(record)}
-        search = WrittenFileSearch(layers.directories, resolve(workdir), mounts, changes)
+        search = _create_search(record, layers, changes)
         layer = layers.directories[0]
         return list(
             keep_found_data(search, layer, directory, template, is_limited=client.limits_rescues)
@@ -158,6 +158,40 @@ async def _search_and_keep(
 
     if rescues := await asyncio.to_thread(search_and_keep):
         client.on_files_rescued(rescues)
+
+
+async def find_written_databases(
+    client: ContainerdClient, container_id: str
+) -> list[WrittenDatabase]:
+    """Return the SQLite databases that a rescue would keep if a running container were removed.
+
+    Raises MillError if the container does not exist, or cannot be searched.
+    """
+    record = await get_container_record(client, container_id)
+    layers = SnapshotLayers(await get_snapshot_mounts(client, container_id))
+    if client.rescues_dir is None or len(layers.directories) < 2:
+        return []
+    health_path = client.rescues_dir / _HEALTH_DIR / record.id
+
+    def search() -> list[WrittenDatabase]:
+        changes = _read_health_changes(health_path)
+        return _create_search(record, layers, changes).find_sqlite_databases() if changes else []
+
+    try:
+        return await asyncio.to_thread(search)
+    except OSError as error:
+        raise Unavailable(f"cannot search the files of {record.id}: {error.strerror}") from error
+
+
+def _create_search(
+    record: containers_pb2.Container, layers: SnapshotLayers, changes: Sequence[int]
+) -> WrittenFileSearch:
+    def resolve(path: str) -> PurePosixPath:
+        return PurePosixPath(layers.resolve_symlinks(path))
+
+    workdir = msgspec.json.decode(record.spec.value).get("process", {}).get("cwd", "/")
+    mounts = {resolve(mount.destination) for mount in list_recorded_mounts(record)}
+    return WrittenFileSearch(layers.directories, resolve(workdir), mounts, changes)
 
 
 def keep_found_data(
@@ -182,10 +216,10 @@ def keep_found_data(
         rescue = replace(
             template,
             id=make_id(data.path),
-            path=_to_valid_text(str(data.path)),
+            path=to_valid_text(str(data.path)),
             bytes=data.bytes,
             new_path=search.suggest_new_path(data.path) if data.names else "",
-            names=tuple(map(_to_valid_text, data.names[: MAX_NAMED_FILES + 1])),
+            names=tuple(map(to_valid_text, data.names[: MAX_NAMED_FILES + 1])),
             has_database=data.has_database,
         )
         try:
@@ -234,7 +268,3 @@ def record_failure(directory: Path, rescue: Rescue, reason: str) -> Rescue:
     with contextlib.suppress(OSError):
         write_private_file(directory / rescue.id / METADATA_FILE, msgspec.json.encode(rescue))
     return rescue
-
-
-def _to_valid_text(name: str) -> str:
-    return os.fsencode(name).decode(errors="replace")

@@ -36,3 +36,11 @@ class Rescue(VersionedStruct, frozen=True, kw_only=True):
     def is_irreplaceable(self, *, is_disposable: bool) -> bool:
         """Return True if the rescue never expires, and is the last to make room on its disk."""
         return self.has_database and not self.failure and not is_disposable
+
+
+class WrittenDatabase(VersionedStruct, frozen=True, kw_only=True, since=22):
+    """An SQLite file outside a container's volumes, and the paths that its rescue would have."""
+
+    path: str
+    directory: str
+    new_path: str = ""

@@ -1,7 +1,11 @@
-"""Find the directories in which a stopped container wrote data. No link is followed."""
+"""Find the directories in which a container wrote data. No link is followed.
+
+The container may still run, and replace any file or directory during the search.
+"""
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import stat
@@ -16,6 +20,7 @@ from typing import Literal
 import msgspec
 
 from reconciler.executor.containerd import file_kinds
+from reconciler.executor.containerd.rescue_record import WrittenDatabase
 from reconciler.executor.containerd.rootfs import OverlayFileEntry, find_overlay_directory_entry
 from reconciler.util.linux_syscalls import read_birth_time_ns
 
@@ -23,6 +28,8 @@ SEARCH_TIMEOUT_S, MAX_SEARCHED_ENTRIES, MAX_DEPTH = 5.0, 100_000, 64
 """The limits of a search, which delays the next container of a service with a volume."""
 IMAGE_TIMEOUT_S = 1.0
 """The extra time to look for code in the image. After it, directories are assumed to hold code."""
+MAX_REPORTED_DATABASES = 1000
+"""Keeps the response small, although an app may have a database for each of its users."""
 MAX_SIBLING_VOLUMES = 5
 """If more sibling directories than this hold data, the app probably creates them at run time, for
 example one per user.
@@ -36,7 +43,6 @@ class WrittenDirectory(msgspec.Struct):
     """A directory of the writable layer. `bytes` and the flags include its subdirectories."""
 
     path: PurePosixPath
-    host_path: Path
     image: OverlayFileEntry | None
     children: list[WrittenDirectory] = []
     file_sizes: dict[str, int] = {}
@@ -77,7 +83,9 @@ class WrittenFileSearch:
         mounts: Collection[PurePosixPath],
         health_changes_ns: Sequence[int],
     ) -> None:
-        self._root = WrittenDirectory(_ROOT, layers[0], OverlayFileEntry((), tuple(layers[1:])))
+        self._root = WrittenDirectory(_ROOT, OverlayFileEntry((), tuple(layers[1:])))
+        self._layer = layers[0]
+        self._sqlite_files: set[PurePosixPath] = set()
         self._workdir = workdir
         self._mounts = mounts
         self._uncoverable = {workdir}.union(*(path.parents for path in (workdir, *mounts)))
@@ -111,6 +119,21 @@ class WrittenFileSearch:
                 directory.has_generated_code |= child.has_generated_code
         return list(self._select(self._root))
 
+    def find_sqlite_databases(self) -> list[WrittenDatabase]:
+        """Return the files with SQLite's header among the data to rescue. Blocks."""
+        parts = sorted(self.find_data(), key=lambda part: -len(part.path.parts))
+        databases = []
+        for path in sorted(self._sqlite_files)[:MAX_REPORTED_DATABASES]:
+            part = next(part for part in parts if part.path in path.parents)
+            databases.append(
+                WrittenDatabase(
+                    path=to_valid_text(str(path)),
+                    directory=to_valid_text(str(part.path)),
+                    new_path=self.suggest_new_path(part.path) if part.names else "",
+                )
+            )
+        return databases
+
     def suggest_new_path(self, path: PurePosixPath) -> str:
         """Return an unused directory for the data that is among the code in `path`.
 
@@ -135,19 +158,35 @@ class WrittenFileSearch:
         self.is_complete = False
         return False
 
+    @contextlib.contextmanager
+    def _open(self, directory: WrittenDirectory) -> Iterator[Path]:
+        """Yield a path that stays the directory, even if a link replaces it or a parent."""
+        descriptor = os.open(self._layer, os.O_PATH | os.O_DIRECTORY)
+        try:
+            for name in directory.path.parts[1:]:
+                parent = descriptor
+                descriptor = os.open(
+                    name, os.O_PATH | os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=parent
+                )
+                os.close(parent)
+            yield Path(f"/proc/self/fd/{descriptor}")
+        finally:
+            os.close(descriptor)
+
     def _scan(self, directory: WrittenDirectory) -> None:
         mounted = {path.name for path in self._mounts if path.parent == directory.path}
-        with os.scandir(directory.host_path) as entries:
+        with self._open(directory) as host_path, os.scandir(host_path) as entries:
             for entry in entries:
                 if not self._is_within_limits():
                     return
                 self._entries_left -= 1
                 if entry.name in mounted:
                     continue
-                if entry.is_dir(follow_symlinks=False):
-                    self._add_directory(directory, entry.name)
-                elif entry.is_file(follow_symlinks=False):
-                    self._add_file(directory, entry.name, entry.stat(follow_symlinks=False))
+                with contextlib.suppress(FileNotFoundError, BlockingIOError):  # it is in use
+                    if entry.is_dir(follow_symlinks=False):
+                        self._add_directory(directory, entry.name)
+                    elif entry.is_file(follow_symlinks=False):
+                        self._add_file(directory, host_path / entry.name)
 
     def _add_directory(self, parent: WrittenDirectory, name: str) -> None:
         path = parent.path / name
@@ -161,9 +200,11 @@ class WrittenFileSearch:
         image = _find_in_image(parent.image, name)
         if image is not None and not _is_directory(image):
             image = None
-        parent.children.append(WrittenDirectory(path, parent.host_path / name, image))
+        parent.children.append(WrittenDirectory(path, image))
 
-    def _add_file(self, directory: WrittenDirectory, name: str, status: os.stat_result) -> None:
+    def _add_file(self, directory: WrittenDirectory, file: Path) -> None:
+        name = file.name
+        status = file.lstat()
         if original := _find_in_image(directory.image, name):
             before = original.layer_paths[0].lstat()
             if (before.st_size, before.st_mtime_ns) == (status.st_size, status.st_mtime_ns):
@@ -179,16 +220,14 @@ class WrittenFileSearch:
         is_database = (
             period > 0
             and not file_kinds.SAMPLE_FILE_RE.fullmatch(name)
-            and file_kinds.is_database_file(directory.host_path / owner)
+            and file_kinds.is_database_file(file.parent / owner)
         )
-        if (
-            period % 2
-            or is_database
-            or (period and self._was_written_while_healthy(directory.host_path / name, status))
-        ):
+        if period % 2 or is_database or (period and self._was_written_while_healthy(file, status)):
             directory.data_files.add(owner if is_database else name)
             directory.has_data = True
             directory.has_database |= is_database
+            if is_database and file_kinds.has_sqlite_header(file.parent / owner):
+                self._sqlite_files.add(directory.path / owner)
         elif file_kinds.CODE_FILE_RE.fullmatch(name) and status.st_size:
             directory.has_generated_code = True
 
@@ -215,7 +254,8 @@ class WrittenFileSearch:
         if names:
             entries = {*directory.file_sizes, *names}
             if is_database:
-                entries.update(entry.name for entry in directory.host_path.iterdir())
+                with self._open(directory) as host_path:
+                    entries.update(entry.name for entry in host_path.iterdir())
             yield DirectoryToRescue(
                 directory.path,
                 sum(directory.file_sizes.values()) + sum(child.bytes for child in created),
@@ -272,6 +312,10 @@ class WrittenFileSearch:
                     return "code"
                 content = "samples"
         return content
+
+
+def to_valid_text(name: str) -> str:
+    return os.fsencode(name).decode(errors="replace")
 
 
 def _has_programs(directory: WrittenDirectory) -> bool:

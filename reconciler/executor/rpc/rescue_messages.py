@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from reconciler.executor.containerd.rescue_record import Rescue
+from reconciler.executor.containerd.rescue_record import Rescue, WrittenDatabase
 from reconciler.executor.rpc.peer_client import RpcMethod
 from reconciler.versioned_structs import VersionedStruct
 
@@ -52,6 +52,21 @@ class DeleteRescueResponse(VersionedStruct, frozen=True, since=18):
     """The confirmation that the files are deleted."""
 
 
+class FindDatabasesRequest(VersionedStruct, frozen=True, kw_only=True, since=22):
+    """A request for the SQLite databases that a running container has outside its volumes."""
+
+    alloc: str
+
+
+class FindDatabasesResponse(VersionedStruct, frozen=True, kw_only=True, since=22):
+    """The databases that the search has found within its limits."""
+
+    databases: tuple[WrittenDatabase, ...] = ()
+
+
+FIND_DATABASES_RPC = RpcMethod(
+    "FindDatabases", FindDatabasesRequest, FindDatabasesResponse, streaming=False
+)
 MERGE_RESCUE_RPC = RpcMethod(
     "MergeRescue", MergeRescueRequest, MergeRescueResponse, streaming=False, leader_only=True
 )

@@ -131,7 +131,7 @@ async def back_up_note(shop: BusyShop, note: str) -> str:
 
 async def deploy_wiki(shop: BusyShop, volume: str) -> None:
     shop.write("wiki/app.mill", WIKI.replace("VOLUME", volume))
-    await shop.run("mill deploy wiki")
+    await shop.run("mill deploy wiki" + ("" if volume else " --allow-unsafe wiki"))
 
 
 async def restore_backups(shop: BusyShop) -> None:
@@ -216,11 +216,11 @@ async def roll_back_by_hand(shop: BusyShop) -> None:
 
 
 async def lose_and_add_volume(shop: BusyShop, name: str, file: str, content: str) -> str:
-    """Write a file outside the volumes, deploy, and add its volume. Return the rescue's ID."""
+    """Write a file outside the volumes, restart, and add its volume. Return the rescue's ID."""
     await shop.run(
         f"""mill exec web -- sh -c 'mkdir /app/{name}; printf "{content}" > /app/{name}/{file}'"""
     )
-    await shop.commit()
+    await shop.run("mill restart web --allow-unsafe web")
     rescue = await find_left_data(shop, f"/app/{name}")
     volume = f'  volume "{name}" {{ path = "/app/{name}"; size = "1G" }}\n'
     shop.edit(WEB_SETTING, WEB_SETTING + volume)

@@ -38,6 +38,7 @@ from reconciler.plan.declared_secrets import DeclaredSecretsPlan
 from reconciler.plan.deploy_plan import DeployPlan
 from reconciler.plan.diff import DesiredService
 from reconciler.plan.tasks import DesiredTask
+from reconciler.plan.unsafe_changes import Replacement, UnsafeChange
 from reconciler.util.clock import RealClock
 
 if TYPE_CHECKING:
@@ -56,6 +57,12 @@ class HotfixMemory(msgspec.Struct, frozen=True):
     committed_workloads: dict[object, list[str]] = {}
 
 
+async def _find_no_databases(
+    _replacements: Sequence[Replacement], _state: State
+) -> list[UnsafeChange]:
+    return []
+
+
 class AdmissionDependencies(msgspec.Struct, frozen=True):
     """Everything outside the state that the stages use. `read_state` is a linearizable read."""
 
@@ -71,6 +78,9 @@ class AdmissionDependencies(msgspec.Struct, frozen=True):
     hotfix_memory: HotfixMemory = msgspec.field(default_factory=HotfixMemory)
     find_suspects: Callable[[], Collection[str]] = tuple
     get_memory_usage: Callable[[], MemoryUsageByNode] = dict
+    find_unsaved_databases: Callable[
+        [Sequence[Replacement], State], Awaitable[list[UnsafeChange]]
+    ] = _find_no_databases
 
 
 class SubmittedManifest(msgspec.Struct, frozen=True):

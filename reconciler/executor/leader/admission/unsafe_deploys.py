@@ -37,6 +37,7 @@ from reconciler.plan.unsafe_changes import (
     find_detached_volumes,
     find_postgres_upgrades,
     list_abandoned_volumes,
+    list_replacements,
 )
 
 
@@ -75,6 +76,8 @@ async def review_unsafe_changes(
     if isinstance(request, DeployRequest):
         uncovered, planned = await _review_images(planned, diffs, request, dependencies)
         changes += uncovered
+    replaced = list_replacements([diff for diff in diffs if not diff.keeps_containers])
+    changes += await dependencies.find_unsaved_databases(replaced, state)
     changes = [change for change in changes if change.workload.preview_alias is None]
     refused = [item for item in changes if not _is_allowed(item.workload, request.allow_unsafe)]
     planned = _add_warnings(planned, [item.danger for item in changes if item not in refused])

@@ -7,9 +7,11 @@ from collections.abc import Collection, Iterator, Sequence
 from pathlib import PurePosixPath
 
 import msgspec
+from msgspec.structs import replace
 
+from reconciler.errors import printable
 from reconciler.executor.containerd.file_kinds import is_disposable_directory
-from reconciler.executor.containerd.rescue_record import MAX_NAMED_FILES, Rescue
+from reconciler.executor.containerd.rescue_record import MAX_NAMED_FILES, Rescue, WrittenDatabase
 from reconciler.executor.leader.agent_connections import AgentPool
 from reconciler.executor.leader.deploy_warnings import add_lasting_warning
 from reconciler.executor.rpc.messages import OrphanedVolumeReport
@@ -62,14 +64,14 @@ def find_targets(rescue: Rescue, spec: ServiceSpec | None) -> list[RescueTarget]
 
 def is_disposable(rescue: Rescue, spec: ServiceSpec | None) -> bool:
     """Return True if the manifest says that a rescue's files need not survive."""
-    return all(_is_path_disposable(path, spec) for path in _list_paths([rescue]))
+    return all(is_path_disposable(path, spec) for path in _list_paths([rescue]))
 
 
 def is_orphan_disposable(path: str, spec: ServiceSpec | None) -> bool:
     """Return True if orphaned data need not survive: the manifest says so, or rescues ignore its
     path, as they do `/tmp`.
     """
-    return is_disposable_directory(path) or _is_path_disposable(path, spec)
+    return is_disposable_directory(path) or is_path_disposable(path, spec)
 
 
 def find_expiry_ms(data: Rescue | OrphanedVolumeReport, spec: ServiceSpec | None) -> int | None:
@@ -81,7 +83,7 @@ def find_expiry_ms(data: Rescue | OrphanedVolumeReport, spec: ServiceSpec | None
     return data.until_ms if expires else None
 
 
-def _is_path_disposable(path: str, spec: ServiceSpec | None) -> bool:
+def is_path_disposable(path: str, spec: ServiceSpec | None) -> bool:
     if spec is None:
         return False
     disposable = [*spec.disposable_paths, *spec.tmpfs]
@@ -239,6 +241,30 @@ def _iter_choices(
             yield f"{when} run `{keep}`."
     if spec and not has_volume and has_database:
         yield _advise_disposal(group, spec)
+
+
+def advise_on_written_database(
+    database: WrittenDatabase, service: str, spec: ServiceSpec, state: State, agents: AgentPool
+) -> str:
+    """Return the changes to `spec` that keep or give up a database in a container of `service`."""
+    rescue = Rescue(
+        id="",
+        service=service,
+        alloc="",
+        path=database.directory,
+        since_ms=state.time_ms,
+        new_path=database.new_path,
+        has_database=True,
+    )
+    name = _suggest_volume_names([rescue], spec, state, agents)[rescue.new_path or rescue.path]
+    sentences = [f"To keep it, {_advise_volume([rescue], spec, name)}"]
+    if database.new_path:
+        moved = database.new_path / PurePosixPath(database.path).relative_to(database.directory)
+        sentences.append(f"Also change the app to use {printable(str(moved))}.")
+    sentences.append("That deploy prints the command that brings the data into the volume.")
+    directory, file = posixpath.split(database.path)
+    sentences.append(_advise_disposal([replace(rescue, path=directory, names=(file,))], spec))
+    return " ".join(sentences).removesuffix(".")
 
 
 def _advise_disposal(group: Sequence[Rescue], spec: ServiceSpec) -> str:
