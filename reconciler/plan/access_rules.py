@@ -9,7 +9,10 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 from reconciler.fsm.source_passwords import is_path_at_or_below
-from reconciler.language.spec import Route
+from reconciler.language.spec import Route, ServiceSpec
+
+RouteOwners = dict[Route, str]
+"""The routes of one host, each with its service."""
 
 
 class AccessRule(msgspec.Struct, frozen=True):
@@ -31,6 +34,14 @@ def get_access_rule(route: Route) -> AccessRule:
 
 def with_access_rule(route: Route, rule: AccessRule) -> Route:
     return replace(route, **asdict(rule))
+
+
+def group_routes_by_host(specs: Iterable[ServiceSpec]) -> dict[str, RouteOwners]:
+    hosts: dict[str, RouteOwners] = {}
+    for spec in specs:
+        for route in spec.routes:
+            hosts.setdefault(route.host, {})[route] = spec.name
+    return hosts
 
 
 def find_serving_host(hosts: Container[str], host: str) -> str:

@@ -24,9 +24,11 @@ from reconciler.language.spec import (
 )
 from reconciler.plan.access_rules import (
     AccessRule,
+    RouteOwners,
     find_serving_host,
     find_serving_route,
     get_access_rule,
+    group_routes_by_host,
     with_access_rule,
 )
 from reconciler.plan.kept_routes import describe_kept_rules
@@ -37,9 +39,6 @@ from reconciler.plan.spec_commands import build_store_spec_commands
 RESTORE_OPTION = "--restore-access"
 KEPT_LOGINS_FORMAT = 22
 """The first data format in which an automatic rollback can keep a secret."""
-
-_Owners = dict[Route, str]
-"""The routes of one host, each with its service."""
 
 
 class KeptAccessRules(msgspec.Struct, frozen=True):
@@ -181,8 +180,8 @@ def _combine_specs(
     Routes and ports are paired across services, because a release may have moved them.
     """
     others = list(others)
-    before = _group_by_host([*replaced, *others])
-    after = _group_by_host([*targets, *others])
+    before = group_routes_by_host([*replaced, *others])
+    after = group_routes_by_host([*others, *targets])  # a route that both have stays a conflict
     changing = {spec.name for spec in (*replaced, *targets)}
     hosts = {route.host for spec in (*replaced, *targets) for route in spec.routes}
     result = dict(after)
@@ -208,15 +207,9 @@ def _combine_specs(
     return specs
 
 
-def _group_by_host(specs: Iterable[ServiceSpec]) -> dict[str, _Owners]:
-    hosts: dict[str, _Owners] = {}
-    for spec in specs:
-        for route in spec.routes:
-            hosts.setdefault(route.host, {})[route] = spec.name
-    return hosts
-
-
-def _combine_routes(live: _Owners, earlier: _Owners, changing: Collection[str]) -> _Owners:
+def _combine_routes(
+    live: RouteOwners, earlier: RouteOwners, changing: Collection[str]
+) -> RouteOwners:
     """Return one host's earlier routes with the live rules, and a route for each path that needs
     another rule than its parent. Only the routes of the `changing` services give or take a rule.
     """
@@ -233,8 +226,9 @@ def _combine_routes(live: _Owners, earlier: _Owners, changing: Collection[str]) 
         parent = find_serving_route(result, path)
         if old.path == path:
             route = with_access_rule(old, rule)
-            if route != old and new.tls and (new.auth or new.forward_auth):
-                route = replace(route, tls=True)  # a kept login must not lose its HTTPS
+            if (route.auth, route.forward_auth) != (old.auth, old.forward_auth):
+                # A kept login must not lose its HTTPS.
+                route = replace(route, tls=old.tls or new.tls)
             del result[old]
             result[route] = earlier[old]
         elif parent and get_access_rule(parent) != rule:

@@ -1,0 +1,88 @@
+"""Refuse a manifest that protects a path on one host, and opens it on another by accident. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+
+from reconciler.fsm.certificate_hosts import live_service_specs
+from reconciler.fsm.state import State
+from reconciler.language.read import ManifestReadResult
+from reconciler.language.routes import ROUTE_SCHEMA
+from reconciler.language.source_text_and_errors import Problem
+from reconciler.language.spec import Route, ServiceSpec
+from reconciler.plan.access_rules import (
+    RouteOwners,
+    find_serving_host,
+    find_serving_route,
+    get_access_rule,
+    group_routes_by_host,
+)
+from reconciler.plan.diff import ServiceDiff
+
+
+def find_paths_open_on_other_hosts(
+    reading: ManifestReadResult, diffs: Sequence[ServiceDiff], state: State
+) -> Iterator[Problem]:
+    """Yield a problem for each protected path that a deploy opens on a service's other host.
+
+    A host's own route for the path is a decision, and a path that is open already stays allowed.
+    """
+    specs = [diff.spec for diff in diffs if diff.spec and any(map(_is_guard, diff.spec.routes))]
+    if not specs:
+        return
+    live = {spec.name: spec for spec in live_service_specs(state)}
+    before = group_routes_by_host(live.values())
+    planned = {**live, **{diff.service: diff.spec for diff in diffs}}
+    after = group_routes_by_host(filter(None, planned.values()))
+    for spec in specs:
+        guards = {(r.path, r.port or spec.port): r for r in reversed(spec.routes) if _is_guard(r)}
+        for guard in guards.values():
+            for host in sorted({route.host for route in spec.routes}):
+                door = _find_open_route(after, spec, host, guard.path)
+                if door is None or not _leads_past(door, guard, spec):
+                    continue
+                if not _find_open_route(before, spec, host, guard.path):
+                    yield _describe_open_path(reading, spec.name, guard, door)
+
+
+def _is_guard(route: Route) -> bool:
+    """Return True if a route protects a part of its service. With `strip_prefix`, the service sees
+    no such part.
+    """
+    return not (get_access_rule(route).is_open or route.path == "/" or route.strip_prefix)
+
+
+def _find_open_route(
+    hosts: Mapping[str, RouteOwners], spec: ServiceSpec, host: str, path: str
+) -> Route | None:
+    """Return the route through which everyone reaches a service at a host and path, or None."""
+    owners = hosts.get(find_serving_host(hosts, host), {})
+    route = find_serving_route(owners, path)
+    if route is None or route.redirect or owners[route] != spec.name:
+        return None
+    return route if get_access_rule(route).is_open else None
+
+
+def _leads_past(door: Route, guard: Route, spec: ServiceSpec) -> bool:
+    """Return True if a route for a shorter path passes the guard's path to the same server."""
+    changes_path = door.strip_prefix and door.path != "/"
+    has_same_port = (door.port or spec.port) == (guard.port or spec.port)
+    return door.path != guard.path and has_same_port and not changes_path
+
+
+def _describe_open_path(
+    reading: ManifestReadResult, service: str, guard: Route, door: Route
+) -> Problem:
+    rules = [
+        f'{name} = "{text}"' for name in ("auth", "forward_auth") if (text := getattr(guard, name))
+    ]
+    rules += [
+        f"{name} = {ROUTE_SCHEMA.attributes[name].formatter(values)}"
+        for name in ("auth_headers", "allow")
+        if (values := getattr(guard, name))
+    ]
+    return reading.field_position(service, f"route.{door.host}{door.path}").to_problem(
+        f"{service} protects {guard.path} on {guard.host}, but {door.host} opens it to everyone",
+        f'add route "{door.host}" {{ path = "{guard.path}"; {"; ".join(rules)} }}; if the path is '
+        "public there, add that route with only its `path`",
+    )
