@@ -11,12 +11,16 @@ import contextlib
 import os
 import shutil
 from collections.abc import AsyncIterator, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 
 import httpx
 import pytest
 
-from reconciler.executor.leader.deploy.forward_auth_probe import probe_forward_auth
+from reconciler.executor.leader.deploy.forward_auth_probe import (
+    list_forward_auth_warnings,
+    probe_forward_auth,
+)
 from reconciler.fsm.state import State
 from tests.edge.backends import EchoBackend, free_port
 from tests.edge.conftest import new_ingress, start_envoy_harness
@@ -78,7 +82,9 @@ class Site:
         state = with_live_service(State(), spec, "127.77.0.1")
         state = with_live_service(state, service_spec("sso"), "127.77.0.2")
         state = with_alloc(state, "sso-1", "sso", self.sso.address, self.sso.port)
-        return await probe_forward_auth("", state, deploy_of("web"))
+        return await list_forward_auth_warnings(
+            partial(probe_forward_auth, ""), state, deploy_of("web")
+        )
 
     async def request(self, path: str, method: str = "GET", **headers: str) -> httpx.Response:
         ingress = self.harness.ingress

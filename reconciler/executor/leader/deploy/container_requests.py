@@ -6,6 +6,7 @@ It comes from Envoy's address, and not from the source address of health checks.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import socket
 
 import h11
@@ -22,6 +23,16 @@ async def send_request(netns_path: str, address: str, port: int, request: h11.Re
     Raises MillError if this node cannot create the socket, and OSError or `h11.ProtocolError` if no
     response arrives. There is no timeout.
     """
+    return (await fetch_response(netns_path, address, port, request, 0))[0]
+
+
+async def fetch_response(
+    netns_path: str, address: str, port: int, request: h11.Request, max_body_bytes: int
+) -> tuple[int, bytes]:
+    """Send a request as `send_request` does, and return the status and the start of the body.
+
+    Only the body of a success is read, up to about `max_body_bytes` or the connection's failure.
+    """
     loop = asyncio.get_running_loop()
     connection = h11.Connection(h11.CLIENT)
     with (
@@ -34,8 +45,19 @@ async def send_request(netns_path: str, address: str, port: int, request: h11.Re
         sock.setblocking(False)
         await loop.sock_connect(sock, (address, port))
         await loop.sock_sendall(sock, connection.send(request) or b"")
-        # h11 raises an error if the connection ends before the response.
-        while not isinstance(event := connection.next_event(), h11.Response):
-            if event is h11.NEED_DATA:
+
+        async def receive_event() -> object:
+            while (event := connection.next_event()) is h11.NEED_DATA:
                 connection.receive_data(await loop.sock_recv(sock, READ_BYTES))
-        return event.status_code
+            return event
+
+        # h11 raises an error if the connection ends before the response.
+        while not isinstance(response := await receive_event(), h11.Response):
+            pass
+        body = b""
+        with contextlib.suppress(OSError, h11.ProtocolError):
+            while response.status_code < 300 and len(body) < max_body_bytes:
+                if not isinstance(event := await receive_event(), h11.Data):
+                    break
+                body += event.data
+        return response.status_code, body

@@ -1,14 +1,16 @@
-"""Warn if a route's authentication service approves a request without credentials.
+"""Find out whether a route's authentication service approves a request without credentials.
 
 Some services answer an unknown path with their sign-in page and 200, so a mistake in a
-`forward_auth` URL opens the route to everyone. The probe imitates the check that
+`forward_auth` URL opens the route to everyone. That result fails a deploy before its switch. All
+other results only cause warnings, after the switch. The probe imitates the check that
 `edge/envoy/forward_auth_script.py` sends.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
+import re
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from operator import attrgetter
 from typing import NamedTuple, assert_never
 from urllib.parse import quote
@@ -16,16 +18,13 @@ from urllib.parse import quote
 import h11
 
 from reconciler.errors import MillError
-from reconciler.executor.leader.deploy.container_requests import send_request
+from reconciler.executor.leader.deploy.container_requests import fetch_response
 from reconciler.fsm.deploy_ids import deploy_order
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Allocation, Deploy, WarningLabel
+from reconciler.fsm.state_records import Allocation, Deploy, DeployFailure, WarningLabel
 from reconciler.language.forward_auth import check_style, check_url_path
-from reconciler.language.spec import ForwardAuthTarget, Route
+from reconciler.language.spec import ForwardAuthTarget, Route, ServiceSpec
 from reconciler.plan.warning_labels import list_warning_labels
-
-ProbeForwardAuth = Callable[[State, Deploy], Awaitable[list[WarningLabel]]]
-"""Returns the warnings about the `forward_auth` routes that a committed deploy affects."""
 
 TIMEOUT_S = 5.0
 """The limit for all of a deploy's probes together, because the deploy waits for them."""
@@ -36,11 +35,16 @@ PROBE_PAGE = "mill-probe"
 CLIENT_ADDRESS = "203.0.113.1"
 """A documentation address (RFC 5737), which no rule for an internal network exempts."""
 
+MAX_BODY_BYTES = 16 * 1024
+_HTML_DOCUMENT_RE = re.compile(
+    rb"(?is)(?:\xef\xbb\xbf|\s|<\?xml[^>]*>|<!--.*?-->)*+<(?:!doctype\s+html|html[\s>])"
+)
+"""The start of a whole page. The type proves nothing: Express sends even `OK` as `text/html`."""
 _SAFE_PATH_CHARS = "/%:@!$&'()*+,;=~"
 
 
 class _GuardedRoute(NamedTuple):
-    """A live route with `forward_auth`, and the service that has it."""
+    """A route with `forward_auth`, and the service that has it."""
 
     service: str
     route: Route
@@ -54,23 +58,34 @@ class _GuardedRoute(NamedTuple):
         return self.service in deployed_services or self.target.service in deployed_services
 
 
-async def skip_forward_auth_probe(_state: State, _deploy: Deploy) -> list[WarningLabel]:
-    """Return no warnings, for a leader whose containers are simulated."""
-    return []
+class _ProbeResult(NamedTuple):
+    """The warning about a route, or "". `approves_with_page` shows that its URL is a mistake."""
+
+    warning: str = ""
+    approves_with_page: bool = False
 
 
-async def probe_forward_auth(netns_path: str, state: State, deploy: Deploy) -> list[WarningLabel]:
-    """Send a check without credentials for each affected route, and return the warnings.
+_Probe = tuple[_GuardedRoute, Sequence[Allocation]]
+"""A route, and the replicas of its authentication service, of which the first reachable counts."""
+ProbeForwardAuth = Callable[[Sequence[_Probe]], Awaitable[list[_ProbeResult]]]
+
+
+async def skip_forward_auth_probe(probes: Sequence[_Probe]) -> list[_ProbeResult]:
+    """Find nothing, for a leader whose containers are simulated."""
+    return [_ProbeResult()] * len(probes)
+
+
+async def probe_forward_auth(netns_path: str, probes: Sequence[_Probe]) -> list[_ProbeResult]:
+    """Send checks without credentials, and return the result of each probe.
 
     `netns_path` is the network namespace that can reach all allocations; "" is the caller's own.
     """
     slots = asyncio.Semaphore(MAX_CONCURRENT_PROBES)
     deadline = asyncio.get_running_loop().time() + TIMEOUT_S
 
-    async def probe(guarded: _GuardedRoute) -> str:
-        allocs = state.active_allocs_of_service(guarded.target.service)
+    async def probe(guarded: _GuardedRoute, allocs: Sequence[Allocation]) -> _ProbeResult:
         problem = "has no healthy replica"
-        for alloc in (alloc for alloc in allocs if alloc.live and alloc.status == "healthy"):
+        for alloc in allocs:
             try:
                 async with asyncio.timeout_at(deadline), slots:
                     return await _probe_route(netns_path, alloc, guarded)
@@ -81,16 +96,71 @@ async def probe_forward_auth(netns_path: str, state: State, deploy: Deploy) -> l
                 problem = f"cannot be reached: {error.what}"
             except (OSError, h11.ProtocolError):
                 problem = "did not send an HTTP response"
-        return (
+        return _ProbeResult(
             f"cannot tell whether {guarded.description} requires credentials: "
             f"{guarded.target.service} {problem}; open the route in a private browser window"
         )
 
+    return await asyncio.gather(*(probe(*item) for item in probes))
+
+
+async def find_opened_route(
+    probe: ProbeForwardAuth, state: State, deploy: Deploy, replica: Allocation | None = None
+) -> DeployFailure | None:
+    """Return the failure of a deploy whose switch would open a route to everyone, or None.
+
+    With a `replica` that is about to get traffic, probe only that one.
+    """
+    if deploy.origin.kind not in ("git", "manual"):
+        return None
+    probes: list[_Probe] = []
+    for guarded in _iter_changed_routes(state, deploy):
+        name = guarded.target.service
+        if replica is None:
+            new = (a for a in state.allocs_of_deploy(deploy.id, name) if a.status == "healthy")
+            probes.append((guarded, list(new) or _list_serving_replicas(state, name)))
+        elif replica.service == name:
+            probes.append((guarded, [replica]))
+    for (guarded, _), result in zip(probes, await probe(probes), strict=True):
+        if result.approves_with_page:
+            # The fix is in the route, so the version of the authentication service is not blamed.
+            return DeployFailure(reason=result.warning, service=guarded.service)
+    return None
+
+
+def _iter_changed_routes(state: State, deploy: Deploy) -> Iterator[_GuardedRoute]:
+    """Yield the routes that a deploy gives a new `forward_auth`, or a new image of that service."""
+    changes = {change.service: change for change in deploy.changes}
+    new_images = {
+        name
+        for name, change in changes.items()
+        if not ((live := state.live_revision(name)) and live.digest == change.digest)
+    }
+    live_routes = list(_guarded_routes(state))
+    known = {(g.service, g.route.host, g.route.path, g.target) for g in live_routes}
+    routes = [guarded for guarded in live_routes if guarded.service not in changes]
+    for name, change in changes.items():
+        routes += _iter_guarded_routes_of(name, state.specs.get(change.spec_hash))
+    for guarded in routes:
+        key = guarded.service, guarded.route.host, guarded.route.path, guarded.target
+        if key not in known or guarded.target.service in new_images:
+            yield guarded
+
+
+def _list_serving_replicas(state: State, service: str) -> list[Allocation]:
+    return [a for a in state.active_allocs_of_service(service) if a.live and a.status == "healthy"]
+
+
+async def list_forward_auth_warnings(
+    probe: ProbeForwardAuth, state: State, deploy: Deploy
+) -> list[WarningLabel]:
+    """Return the warnings about the `forward_auth` routes that a committed deploy affects."""
     routes = list(_affected_routes(state, deploy))
+    results = await probe([(g, _list_serving_replicas(state, g.target.service)) for g in routes])
     warnings = [
-        WarningLabel(text, "forward_auth", guarded.description)
-        for guarded, text in zip(routes, await asyncio.gather(*map(probe, routes)), strict=True)
-        if text
+        WarningLabel(result.warning, "forward_auth", guarded.description)
+        for guarded, result in zip(routes, results, strict=True)
+        if result.warning
     ]
     if len(warnings) > MAX_WARNINGS:
         text = f"{len(warnings) - MAX_WARNINGS} more routes have warnings about `forward_auth`"
@@ -150,25 +220,41 @@ def _guarded_routes(state: State) -> Iterator[_GuardedRoute]:
     routed = filter(attrgetter("routes"), state.specs.values())
     names = {spec.name for spec in routed for route in spec.routes if route.forward_auth}
     for name in sorted(names):
-        spec = state.live_spec(name)
-        for route in spec.routes if spec else ():
-            if target := route.forward_auth_target:
-                yield _GuardedRoute(name, route, target)
+        yield from _iter_guarded_routes_of(name, state.live_spec(name))
 
 
-async def _probe_route(netns_path: str, alloc: Allocation, guarded: _GuardedRoute) -> str:
-    """Check the route's own path and a page below it, and return the most serious warning or "".
+def _iter_guarded_routes_of(service: str, spec: ServiceSpec | None) -> Iterator[_GuardedRoute]:
+    for route in spec.routes if spec else ():
+        if target := route.forward_auth_target:
+            yield _GuardedRoute(service, route, target)
+
+
+async def _probe_route(netns_path: str, alloc: Allocation, guarded: _GuardedRoute) -> _ProbeResult:
+    """Check the route's own path and a page below it, and return the most serious result.
 
     Both are needed: tinyauth answers `/check/` with 404, but `/check/page` with 200.
     """
+    approval = ""
     warning = ""
     for path in (guarded.route.path, f"{guarded.route.path.rstrip('/')}/{PROBE_PAGE}"):
         request = _build_check(guarded, quote(path, safe=_SAFE_PATH_CHARS))
-        status = await send_request(netns_path, alloc.address, alloc.port or 0, request)
+        status, body = await fetch_response(
+            netns_path, alloc.address, alloc.port or 0, request, MAX_BODY_BYTES
+        )
+        if _HTML_DOCUMENT_RE.match(body):
+            return _ProbeResult(_describe_page(guarded, request, status), approves_with_page=True)
         if status < 300:
-            return _describe_status(guarded, request, status)
+            approval = approval or _describe_status(guarded, request, status)
         warning = warning or _describe_status(guarded, request, status)
-    return warning
+    return _ProbeResult(approval or warning)
+
+
+def _describe_page(guarded: _GuardedRoute, request: h11.Request, status: int) -> str:
+    return (
+        f"`forward_auth` of {guarded.description} admits everyone: {guarded.target.service} "
+        f"answered GET {request.target.decode()} without credentials with {status} and an HTML "
+        "page; use the path of its check (see docs/reference/forward-auth.md)"
+    )
 
 
 def _build_check(guarded: _GuardedRoute, path: str) -> h11.Request:

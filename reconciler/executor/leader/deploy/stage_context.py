@@ -12,6 +12,7 @@ import structlog
 from reconciler.executor.leader.agent_connections import AgentPool
 from reconciler.executor.leader.deploy.forward_auth_probe import (
     ProbeForwardAuth,
+    find_opened_route,
     skip_forward_auth_probe,
 )
 from reconciler.fsm import commands as c
@@ -120,6 +121,13 @@ class DeployContext(msgspec.Struct, frozen=True):
         The log keeps their order, and none waits for the commit of the one before.
         """
         return await asyncio.gather(*map(self.try_propose_command, commands))
+
+    async def check_forward_auth(self, replica: Allocation | None = None) -> None:
+        """Raise DeployFailedError if the switch, or traffic to `replica`, would open a route."""
+        state = self.ledger.state
+        deploy = self.current_deploy_record
+        if failure := await find_opened_route(self.probe_forward_auth, state, deploy, replica):
+            raise DeployFailedError(failure)
 
     def get_allocation(self, alloc_id: str) -> Allocation:
         """Return an allocation's current record in the state."""
