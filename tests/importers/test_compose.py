@@ -94,7 +94,7 @@ def test_traefik_middlewares_become_route_options_or_todos() -> None:
         strip_prefix=True,
         tls=True,
         auth="web.users",
-        allow=("10.0.0.0/8", "192.0.2.7"),
+        allow=("0.0.0.0/32",),
         rate="50/5s",
         max_body_bytes=2_000_000,
         sticky=True,
@@ -109,7 +109,8 @@ def test_traefik_middlewares_become_route_options_or_todos() -> None:
     assert [secret.name for secret in result.secrets] == ["web.users"]
     flattened = " ".join(result.text.replace("#", "").split())
     assert "middleware sso@file was not found" in flattened
-    assert "gone (forwardauth) is not supported" in flattened
+    assert "gone (forwardauth) was not converted" in flattened
+    assert "put these networks back into `allow`: 10.0.0.0/8, 192.0.2.7" in flattened
 
 
 def test_published_database_port_is_not_exposed_publicly() -> None:

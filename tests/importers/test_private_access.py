@@ -7,6 +7,7 @@ import re
 
 import pytest
 
+from reconciler.importers.compose.lost_protection import NOBODY
 from reconciler.importers.manifest_writer import ImportResult
 from reconciler.language.read import read_manifest
 from tests.importers.helpers import import_service, run_import
@@ -137,6 +138,46 @@ def test_route_from_a_traefik_label_gets_a_todo_if_traefik_had_a_private_address
     assert [route.host for route in import_service(text).routes] == ["wiki.example.com"]
     todos = read_todos(run_import(text))
     assert ("proxy was bound to the private address 100.64.0.1" in todos) == is_reported
+    assert import_service(text).routes[0].allow == NOBODY * is_reported
+
+
+USES_GUARD = "traefik.http.routers.web.middlewares=guard"
+GUARD = "traefik.http.middlewares.guard"
+
+
+@pytest.mark.parametrize(
+    ("labels", "proxy", "is_closed"),
+    [
+        ([USES_GUARD], {}, True),
+        ([USES_GUARD, f"{GUARD}.forwardauth.address=http://sso"], {}, True),
+        ([USES_GUARD, f"{GUARD}.digestauth.users=a:b:c"], {}, True),
+        ([USES_GUARD, f"{GUARD}.plugin.oidc.clientid=a"], {}, True),
+        ([USES_GUARD], {"labels": [f"{GUARD}.basicauth.users=a:b"]}, True),
+        ([], {"command": ["--entrypoints.web.http.middlewares=sso@file"]}, True),
+        ([LABEL + " && ClientIP(`10.0.0.0/8`)"], {}, True),
+        (["traefik.frontend.auth.basic.users=a:b"], {}, True),
+        (["caddy=wiki.example.com", "caddy.basicauth.joe=x"], {}, True),
+        (["caddy=wiki.example.com", "caddy.1_forward_auth=sso:9091"], {}, True),
+        (["caddy=wiki.example.com", "caddy.reverse_proxy={{upstreams 80}}"], {}, False),
+        ([USES_GUARD, f"{GUARD}.basicauth.users=a:b", f"{GUARD}.basicauth.realm=a"], {}, False),
+        ([USES_GUARD, f"{GUARD}.redirectregex.regex=a"], {}, False),
+        ([USES_GUARD], {"labels": [f"{GUARD}.redirectscheme.scheme=https"]}, False),
+        ([f"{GUARD}.forwardauth.address=http://sso"], {}, False),
+    ],
+)
+def test_route_admits_nobody_only_if_a_protection_of_its_proxy_is_lost(
+    labels: list[str], proxy: dict[str, object], is_closed: bool
+) -> None:
+    traefik = {"image": "traefik:3", "volumes": ["/var/run/docker.sock:/var/run/docker.sock"]}
+    text = compose(edge=traefik | proxy, web={"expose": [80], "labels": [LABEL, *labels]})
+    assert [route.allow for route in import_service(text).routes] == [NOBODY * is_closed]
+    assert ("this route admits nobody" in read_todos(run_import(text))) == is_closed
+
+
+def test_route_admits_nobody_if_nginx_proxy_had_password_files() -> None:
+    proxy = {"image": "nginxproxy/nginx-proxy", "volumes": ["./htpasswd:/etc/nginx/htpasswd"]}
+    text = compose(edge=proxy, web={"expose": [80], "environment": ["VIRTUAL_HOST=a.example.com"]})
+    assert [route.allow for route in import_service(text).routes] == [NOBODY]
 
 
 @pytest.mark.parametrize(
@@ -165,6 +206,7 @@ def test_kamal_route_gets_a_todo_if_its_proxy_had_only_private_addresses(
     text = KAMAL + f"proxy: {{host: shop.example.com, run: {{bind_ips: [{addresses}]}}}}"
     assert [route.host for route in import_service(text, "shop").routes] == ["shop.example.com"]
     assert ("proxy was bound to" in read_todos(run_import(text))) == is_reported
+    assert import_service(text, "shop").routes[0].allow == NOBODY * is_reported
 
 
 def import_relay(settings: dict[str, object], config: str = "") -> tuple[int, str]:

@@ -22,8 +22,8 @@ from reconciler.importers.compose.dockerfiles import (
     dockerfile_base_images,
     read_dockerfile,
 )
+from reconciler.importers.compose.lost_protection import close_unprotected_routes
 from reconciler.importers.compose.mounts import read_mounts
-from reconciler.importers.compose.private_proxies import add_private_proxy_todos
 from reconciler.importers.compose.projects import choose_project
 from reconciler.importers.compose.to_manifest import assemble_manifest, convert_services
 from reconciler.importers.gunicorn_workers import add_sync_workers_todo
@@ -113,7 +113,7 @@ def import_compose(
     _register_derived_hostnames(project, selected, as_mapping(config.entries.get("networks")))
     choose_project(project, selected, project.given["COMPOSE_PROJECT_NAME"])
     convert_services(selected)
-    add_private_proxy_todos(selected, services)
+    close_unprotected_routes(selected, services)
     for service in selected:
         allow_slow_start(service)
         add_sync_workers_todo(service, read_dockerfile(service), build_context(service))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from reconciler.importers.compose.container_settings import parse_dotenv
@@ -665,6 +665,17 @@ value.
 """
 _IGNORED_MIDDLEWARES = ("retry", "circuitbreaker", "inflightreq", "passtlsclientcert", "grpcweb")
 """Middlewares that need no manifest equivalent and no comment."""
+OPEN_MIDDLEWARES = frozenset(
+    (
+        *_IGNORED_MIDDLEWARES,
+        *("addprefix", "buffering", "compress", "contenttype", "errors", "headers", "ratelimit"),
+        *("redirectregex", "redirectscheme", "replacepath", "replacepathregex", "stripprefix"),
+        "stripprefixregex",
+    )
+)
+"""The middlewares that admit every client. Any other, such as a plugin, may restrict access."""
+_ACCESS_OPTION_RE = re.compile(r"ip(allow|white)list\.sourcerange$|basicauth\.users")
+"""The options that become `allow` or `auth`."""
 _CONVERTED_MIDDLEWARE_OPTIONS = {
     "ratelimit": ("average", "burst", "period"),
     "redirectscheme": ("scheme",),
@@ -681,11 +692,9 @@ def apply_traefik_middlewares(
     The middlewares of all its routers are applied, so that no access restriction is lost.
     Unsupported middlewares get a comment.
     """
-    middlewares: dict[str, dict[str, str]] = {}
-    for key, value in labels.items():
-        if match := _MIDDLEWARE_LABEL_RE.fullmatch(key):
-            middlewares.setdefault(match[1], {})[match[2]] = value
-        elif re.search(r"loadbalancer\.sticky(\.cookie)?(=true)?$|\.sticky\.cookie\.name$", key):
+    middlewares = _list_middlewares(labels)
+    for key in labels:
+        if re.search(r"loadbalancer\.sticky(\.cookie)?(=true)?$|\.sticky\.cookie\.name$", key):
             route.attributes["sticky"] = True
             service.used_labels.update([] if key.endswith(".name") else [key])
         elif re.search(r"\.routers\.[^.]+\.middlewares$", key):
@@ -696,11 +705,36 @@ def apply_traefik_middlewares(
     for name in _referenced_middlewares(labels, middlewares):
         if name in middlewares:
             _apply_middleware(service, route, name, middlewares[name])
-        else:
-            service.block.add_todo(
-                f"the definition of Traefik middleware {name} was not found. If it "
-                "restricted access, add `auth` or `allow` to the route."
-            )
+
+
+def _list_middlewares(labels: Mapping[str, str]) -> dict[str, dict[str, str]]:
+    middlewares: dict[str, dict[str, str]] = {}
+    for key, value in labels.items():
+        if match := _MIDDLEWARE_LABEL_RE.fullmatch(key):
+            middlewares.setdefault(match[1], {})[match[2]] = value
+    return middlewares
+
+
+def list_lost_middlewares(
+    labels: Mapping[str, str], other_labels: Mapping[str, str], defaults: Sequence[str]
+) -> list[tuple[str, set[str]]]:
+    """Return the middlewares of a service's routers, each with its kinds that were not converted.
+
+    `other_labels` are those of the other services, which may define middlewares too. `defaults`
+    are the middlewares of Traefik's entry points. One without a definition has the kind "".
+    """
+    own = _list_middlewares(labels)
+    middlewares = _list_middlewares(other_labels) | own
+    converted = _referenced_middlewares(labels, own)
+    routers = {**labels, ".routers.all.middlewares": ",".join(defaults)}
+    lost = []
+    for name in _referenced_middlewares(routers, middlewares):
+        options = middlewares.get(name, {"": ""})
+        kinds = {key.partition(".")[0] for key in options} - {"chain"}
+        if name in own and name in converted:
+            kinds -= {key.partition(".")[0] for key in options if _ACCESS_OPTION_RE.match(key)}
+        lost.append((name, kinds))
+    return lost
 
 
 def _referenced_middlewares(
@@ -753,7 +787,7 @@ def _apply_middleware(
             if not _convert_header_option(rest, value, fields):
                 continue
         elif kind != "chain":
-            if kind not in (*_IGNORED_MIDDLEWARES, "stripprefix", "basicauth", "buffering"):
+            if kind in OPEN_MIDDLEWARES - {*_IGNORED_MIDDLEWARES, "stripprefix", "buffering"}:
                 service.block.add_todo(
                     f"Traefik middleware {name} ({kind}) is not supported. See "
                     "docs/reference/ingress.md for the route options."

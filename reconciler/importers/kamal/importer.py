@@ -19,7 +19,7 @@ from reconciler.importers.compose.importer import (
     name_value_list_to_mapping,
     normalize_service_setting,
 )
-from reconciler.importers.compose.private_proxies import add_private_proxy_todo
+from reconciler.importers.compose.lost_protection import close_routes, describe_private_proxy
 from reconciler.importers.compose.projects import choose_project
 from reconciler.importers.compose.to_manifest import assemble_manifest, convert_services
 from reconciler.importers.compose.unconverted_keys import (
@@ -497,13 +497,6 @@ class _KamalConverter:
             block.add_todo(
                 f"{hosts[0]} is a placeholder. Replace it with the service's public host name."
             )
-        run = proxy_settings.get("run") or as_mapping(self.config.get("proxy")).entries.get("run")
-        addresses = [
-            describe_local_address(PLACEHOLDER_RE.sub("0", scalar_text(node)))
-            for node in as_sequence(as_mapping(run).entries.get("bind_ips"))
-        ]
-        if all(addresses):
-            add_private_proxy_todo(block, addresses)
         paths = [
             item.strip()
             for node in as_sequence(
@@ -564,6 +557,13 @@ class _KamalConverter:
                 for name, value in limits.items()
                 if value.isdecimal()
             }
+        run = proxy.entries.get("run") or as_mapping(self.config.get("proxy")).entries.get("run")
+        addresses = [
+            describe_local_address(PLACEHOLDER_RE.sub("0", scalar_text(node)))
+            for node in as_sequence(as_mapping(run).entries.get("bind_ips"))
+        ]
+        if all(addresses):
+            close_routes(block, [describe_private_proxy(addresses)])
         check = scalar_entries(as_mapping(proxy.entries.get("healthcheck")))
         health: dict[str, OutputValue] = {"path": check.get("path", "/up")}
         health |= {
