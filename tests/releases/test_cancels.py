@@ -251,3 +251,24 @@ def test_hold_works_while_a_hotfix_builds(tmp_path: Path) -> None:
         assert "held after a cancel" in stack.run("mill alarms").text
         assert "root cancelled the deploy" in stack.user.open_page("/sources/prod").text
         assert stack.run("mill git release prod", lambda: "y\n").code == 0
+
+
+@pytest.mark.parametrize("part", ["app", "blog"])
+def test_pruning_a_source_just_after_a_switch_waits_for_the_deploy_and_ends_its_watch(
+    tmp_path: Path, part: str
+) -> None:
+    with running_stack(tmp_path) as stack:
+        stack.settle()
+        ledger = stack.cluster.processes[stack.cluster.log.leader].node.ledger
+        stack.push("v2", part)
+        stack.wait_until(
+            lambda: any(deploy.committed for deploy in ledger.state.running_deploys()),
+            "v2 has switched",
+        )
+        result = stack.run("mill git remove prod --prune")
+        assert result.code == 0, result.text
+        assert not ledger.state.deploys_in_post_deploy_watch()
+        stack.settle()
+        assert not stack.list_serving("web")
+        assert not stack.list_serving("blog")
+        assert stack.reader.get_json("/v1/alarms")["alarms"] == []
