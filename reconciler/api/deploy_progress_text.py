@@ -7,6 +7,7 @@ shared with the CLI, so it imports no server code.
 
 from __future__ import annotations
 
+import re
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
@@ -24,6 +25,22 @@ _MAX_REMEMBERED_BUILD_LINES = 100
 """More build lines than a failure event repeats."""
 PULL_LINE_INTERVAL_S = 10.0
 """The interval between the progress lines of an image pull. A shorter pull prints none."""
+WARNING_PREFIX = "  warning: "
+_ROUTINE_WARNING_RE = re.compile(
+    r"this manual deploy bypasses the release gates "
+    r"|this hotfix of .* differs from \w+ in: "
+    r"|this hotfix ends (only )?with "
+    r"|this commit ends the hotfix of [^:;]*$"
+    r"|source \S+ is protected: only an admin may deploy this manually"
+    r"|rolling \S+ back to "
+    r"|after this rollback, source \S+ is held"
+)
+"""The current wording of the warnings that are routine for a hotfix or a rollback."""
+
+
+def format_warning(text: str) -> str:
+    """Return the line for a plan's or deploy's warning. A routine notice has no prefix."""
+    return f"  {text}" if _ROUTINE_WARNING_RE.match(text) else WARNING_PREFIX + text
 
 
 class DeployProgressFormatter:
@@ -121,7 +138,7 @@ class DeployProgressFormatter:
                 if self.actions.get(step.service) != "remove":
                     return [f"  {sanitize_line(step.service)}: old instance stopped"]
             case "warning":
-                return [f"  warning: {sanitize_line(step.message)}"]
+                return [format_warning(sanitize_line(step.message))]
             case _:  # includes phases from newer versions
                 pass
         return []

@@ -8,41 +8,29 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
+from reconciler.api.deploy_progress_text import WARNING_PREFIX, format_warning
+
 if TYPE_CHECKING:
     from reconciler.api.sse import DeployEvent
     from reconciler.fsm.state_records import FieldChange
 
-WARNING_PREFIX = "  warning: "
 _BUILT_IMAGE_RE = re.compile(r"images\.mill/mill\.built[:@/]\S+")
 ANOTHER_BUILD = "another build"
-_ROUTINE_WARNING_RE = re.compile(
-    r"this manual deploy bypasses the release gates "
-    r"|this hotfix of .* differs from \w+ in: "
-    r"|this hotfix ends (only )?with "
-    r"|this commit ends the hotfix of [^:;]*$"
-    r"|source \S+ is protected: only an admin may deploy this manually"
-    r"|rolling \S+ back to "
-    r"|after this rollback, source \S+ is held"
-)
-"""The current wording of the warnings that are routine for a hotfix or a rollback."""
 _MIGRATION_ENDING = " is not undone, if it changed anything"
 _MIGRATION_ADVICE = "a later fix or revert must keep the files of migrations that ran"
 _MAX_HIDDEN_BUILD_LINES = 10_000
 
 
 def format_warnings(texts: Iterable[str]) -> list[str]:
-    """Format a plan's or deploy's warnings.
-
-    On a terminal, routine warnings have no prefix, and the two about a migration become one.
-    """
+    """Format a plan's or deploy's warnings. On a terminal, the two about a migration become one."""
     if not sys.stdout.isatty():
-        return [WARNING_PREFIX + text for text in texts]
+        return [format_warning(text) for text in texts]
     lines = []
     for text in texts:
         if text.endswith(_MIGRATION_ENDING):
             lines.append(f"{WARNING_PREFIX}{text}; a later fix or revert must keep its files")
         elif text != _MIGRATION_ADVICE:
-            lines.append(f"  {text}" if _ROUTINE_WARNING_RE.match(text) else WARNING_PREFIX + text)
+            lines.append(format_warning(text))
     return lines
 
 

@@ -12,7 +12,12 @@ TEXTS = [MIGRATION, ADVICE, ROUTINE, "db stops"]
 
 def test_terminal_merges_the_warnings_of_a_migration_and_calms_routine_ones(monkeypatch):
     monkeypatch.setattr("sys.stdout.isatty", lambda: False)
-    assert format_warnings(TEXTS) == [f"  warning: {text}" for text in TEXTS]
+    assert format_warnings(TEXTS) == [
+        f"  warning: {MIGRATION}",
+        f"  warning: {ADVICE}",
+        f"  {ROUTINE}",
+        "  warning: db stops",
+    ]
     monkeypatch.setattr("sys.stdout.isatty", lambda: True)
     assert format_warnings(TEXTS) == [
         f"  warning: {MIGRATION}; a later fix or revert must keep its files",

@@ -91,8 +91,10 @@ def test_deploy_names_the_directory_of_a_stack_that_it_takes_over(world: World) 
 def test_hotfix_names_what_it_bypasses_keeps_and_leaves_behind(world: World) -> None:
     world.run("mill scale worker=3")
     world.edit("shop/db.mill", "db:15", "postgres:16")
-    warnings = list_warnings(world)
-    for text in ("gates", "replaces the scaling of worker", "app:1` now points", "not rebuilt"):
+    output = world.run("mill deploy")
+    assert "\n  this manual deploy bypasses the release gates" in f"\n{output}"
+    warnings = filter_warnings(output)
+    for text in ("replaces the scaling of worker", "app:1` now points", "not rebuilt"):
         assert text in warnings
     world.edit("shop/db.mill", "postgres:16", "postgres:17")
     assert "major version" in list_warnings(world, "mill deploy --allow-unsafe db")

@@ -7,6 +7,7 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+import sys
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -21,7 +22,7 @@ from reconciler.api.calls.routes import ListRoutes
 from reconciler.api.calls.services import ListServices
 from reconciler.api.calls.sources import ListSources
 from reconciler.api.client import DeployOptions, build_manifest_call
-from reconciler.api.deploy_progress_text import DeployProgressFormatter
+from reconciler.api.deploy_progress_text import WARNING_PREFIX, DeployProgressFormatter
 from reconciler.api.types.plans import DeployPlanResponse
 from reconciler.api.types.rows import RollbackServiceRequest
 from reconciler.api.types.upgrades import RollbackWithDataRequest
@@ -52,7 +53,7 @@ from reconciler.cli.output import (
 from reconciler.cli.release_review_formatting import format_release_review
 from reconciler.cli.settings import CliSettings
 from reconciler.cli.short_names import accept_short_names
-from reconciler.cli.terminal_summary import WARNING_PREFIX, TranscriptSummary, format_warnings
+from reconciler.cli.terminal_summary import TranscriptSummary, format_warnings
 from reconciler.errors import MillError
 
 if TYPE_CHECKING:
@@ -642,10 +643,10 @@ def _deploy_detached(
         with contextlib.suppress(MillError):  # the deploy has started all the same
             warnings = send_call(settings, ShowDeploy(response.id)).value.warnings or ()
             for line in format_warnings(map(sanitize_line, warnings)):
-                if line.startswith(WARNING_PREFIX) or not settings.shows_progress:
-                    warn(line.removeprefix(WARNING_PREFIX).lstrip(), settings)
+                if line.startswith(WARNING_PREFIX):
+                    warn(line.removeprefix(WARNING_PREFIX), settings)
                 else:
-                    click.echo(line)
+                    click.echo(line, err=not (settings.shows_progress and sys.stdout.isatty()))
     started_message = f"  {response.id} started; follow it with: mill deploy-show {response.id} -f"
     print_result(settings, response, lambda: [response.id if settings.quiet else started_message])
     return 0
