@@ -104,7 +104,7 @@ async def test_start_error_shows_no_secret(
     assert password not in str(steps)
 
 
-async def test_output_in_a_failure_shows_no_secret_but_the_log_does(
+async def test_neither_a_failure_nor_the_log_shows_a_secret(
     cluster: EndToEndCluster,
 ) -> None:
     password = "hunter2-" + "only-in-the-log" * 20
@@ -124,5 +124,6 @@ async def test_output_in_a_failure_shows_no_secret_but_the_log_does(
     assert "starting with ***" in failure.logs
     async with cluster.client() as client:
         assert "hunter2" not in str(steps) + str(await client.call(ListEvents()))
-    logs = (cluster.dev.data_dir / name / "logs" for name in cluster.dev.node_names)
-    assert find_files_containing(password, *logs)
+    logs = [cluster.dev.data_dir / name / "logs" for name in cluster.dev.node_names]
+    assert find_files_containing("starting with ***", *logs)
+    assert not find_files_containing(password, *logs)
