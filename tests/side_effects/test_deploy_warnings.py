@@ -143,7 +143,6 @@ def test_deploy_warns_about_what_it_finds_while_it_runs(world: World) -> None:
     assert not list_missing(
         staged,
         "authenticates requests with production's sso",
-        "tcp port 2222 of portal is not published",
         "starts to use the existing secret smtp-staging",
     )
 

@@ -6,10 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import TypeVar
 
 from reconciler.executor.leader.admission.declared_secrets import changed_route_secret_problems
-from reconciler.executor.leader.admission.environments import (
-    environment_of_request,
-    omitted_from_environment_warnings,
-)
+from reconciler.executor.leader.admission.environments import environment_of_request
 from reconciler.executor.leader.admission.image_resolver import (
     live_revision_image_digest,
     moved_tag_warnings,
@@ -155,11 +152,8 @@ def _check_ingress(
 
 
 def _list_environment_warnings(manifest: SubmittedManifest, state: State) -> list[str]:
-    """Return what the rewrite for an environment has omitted or left as it was."""
+    """Return what the rewrite for an environment has left as it was."""
     environment = environment_of_request(state, manifest.request)
     if environment is None:
         return []
-    return [
-        *omitted_from_environment_warnings(manifest.production, state, environment),
-        *shared_auth_service_warnings(manifest.reading.manifest, state, environment.name),
-    ]
+    return list(shared_auth_service_warnings(manifest.reading.manifest, state, environment.name))

@@ -187,12 +187,14 @@ async def test_limited_source_is_checked_by_new_names_and_may_use_shared_secret(
     ]
 
 
-async def test_plan_warns_about_omitted_raw_port_and_alarm(harness: AdmissionHarness) -> None:
+async def test_staging_omits_raw_port_and_alarm_without_a_warning(
+    harness: AdmissionHarness,
+) -> None:
     harness.cluster.submit(c.PutSource(STAGING))
     text = service_manifest(extra='listen "tcp" { port = 2222 }') + 'alarm "team" { slack = "s" }'
-    port, alarm = (await deploy_commit(harness, STAGING.name, text)).view.warnings
-    assert port.startswith("tcp port 2222 of web is not published in environment staging")
-    assert alarm.startswith("alarm team is not deployed by environment staging")
+    assert (await deploy_commit(harness, STAGING.name, text)).view.warnings == ()
+    state = harness.cluster.state
+    assert (state.live_spec("web-staging").listens, state.alarms) == ((), {})
 
 
 async def test_branch_named_like_environment_gets_another_suffix(harness: AdmissionHarness) -> None:
