@@ -105,8 +105,7 @@ def evaluate_clock_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
             f"the clock is {format_human_duration((state.time_ms - now_ms) / 1000)} behind "
             f"the cluster's newest record, of {format_rfc3339(state.time_ms)[:19]}Z",
             impact="scheduled backups do not run",
-            hint="if the clock is right, the records are corrected within an hour, provided that "
-            "all nodes are upgraded; if not, set it",
+            hint="if the clock is right, the records are corrected within an hour; if not, set it",
             command="timedatectl set-ntp true",
         )
         yield replace(alarm, part="clock")

@@ -87,7 +87,7 @@ def evaluate_machine_alarms(state: State, observed: AlarmEvaluationInputs) -> It
             yield from (
                 _host_check_alarm(name, fault)
                 for fault in report.failed_checks
-                if _is_fault_relevant(state, observed, fault)
+                if fault.name != "peers" or len(state.nodes) > 1
             )
             if abs(report.clock_skew_ms) >= CLOCK_SKEW_THRESHOLD_MS:
                 skew = (
@@ -147,22 +147,6 @@ def _suspect_alarm(name: str, reason: str) -> Alarm:
         status_lines=(summary,),
         cause=f"{AlarmKind.DISK}:{name}" if reports_full_disk(reason) else "",
         hint=f"another node did that work; check the disk, containerd and network of {name}",
-    )
-
-
-def _is_fault_relevant(state: State, observed: AlarmEvaluationInputs, fault: MachineFault) -> bool:
-    """Return whether a failed host check deserves an alarm.
-
-    Agents up to 0.12.0 report closed ingress ports as `visitors`, even if they were never used.
-    """
-    if fault.name == "peers":
-        return len(state.nodes) > 1
-    return fault.name != "visitors" or (
-        all(
-            any(check.name == fault.name for check in report.failed_checks)
-            for report in observed.nodes.values()
-        )
-        and any(spec is not None and spec.routes for spec in map(state.live_spec, state.services))
     )
 
 

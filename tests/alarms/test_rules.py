@@ -53,23 +53,6 @@ def test_healthy_cluster_has_no_alarms() -> None:
     assert active_alarms(cluster) == {}
 
 
-def test_closed_http_ports_alarm_only_with_routes_and_no_open_node() -> None:
-    """A node may be closed to clients on purpose if their traffic goes to other nodes."""
-    cluster = make_three_node_cluster()
-    closed_port = MachineFault("visitors", "ufw drops what visitors send", "ufw allow 80/tcp")
-    all_closed = AlarmEvaluationInputs(
-        nodes={
-            name: ReportedNodeHealth(failed_checks=(closed_port,)) for name in cluster.state.nodes
-        }
-    )
-    one_open = AlarmEvaluationInputs(nodes={**all_closed.nodes, "node-1": ReportedNodeHealth()})
-    cluster.deploy(make_service("web"))
-    assert active_alarms(cluster, all_closed) == {}
-    cluster.deploy(make_service("web", routes=make_routes("app.example.com")))
-    assert len(active_alarms(cluster, all_closed)) == 3
-    assert active_alarms(cluster, one_open) == {}
-
-
 def test_image_volume_without_volume_raises_alarm_for_live_allocations() -> None:
     cluster = make_three_node_cluster()
     cluster.deploy(make_service("cache"))

@@ -24,6 +24,7 @@ from reconciler.versioned_structs import min_data_format_version_for
 from tests.releases.forge import FORGE_URL
 from tests.side_effects.outside import Registry, running_cluster
 from tests.side_effects.world import REPOSITORY, World
+from tests.upgrade.versions import WAY_BACK_FORMAT
 
 pytestmark = pytest.mark.slow
 
@@ -262,7 +263,9 @@ def test_newer_commit_replaces_a_hotfix_and_that_is_announced(shop: Shop) -> Non
     for part in (commit[:7], "of web, worker, migrate", "shop/cart.py"):
         assert part in text
     commands = [decode_log_entry(entry).command for entry in shop.cluster.log.entries]
-    assert max(min_data_format_version_for(command).format for command in commands) <= 12
+    assert (
+        max(min_data_format_version_for(command).format for command in commands) <= WAY_BACK_FORMAT
+    )
 
 
 @pytest.mark.parametrize(
