@@ -20,6 +20,7 @@ from reconciler.plan.backup_verification import (
     find_newest_verified_backup,
     find_verification_problem,
 )
+from reconciler.plan.implied_backups import find_overdue_nightly_backups
 from reconciler.plan.repository_repair import advise_repository_repair
 from reconciler.plan.volume_recovery import list_volume_outcomes
 from reconciler.plan.volumes import requested_volume_size, unpersisted_data_warnings
@@ -35,7 +36,8 @@ def evaluate_backup_alarms(
     state: State, observed: AlarmEvaluationInputs, now_ms: int
 ) -> Iterator[Alarm]:
     subjects = {CLUSTER_BACKUP_KEY: "cluster", IMAGES_BACKUP_KEY: "images"}
-    for overdue in backups.find_backup_problems(state, now_ms):
+    problems = backups.find_backup_problems(state, now_ms)
+    for overdue in (*problems, *find_overdue_nightly_backups(state, now_ms)):
         command = (
             ""
             if state.store is None or overdue.volume == CLUSTER_BACKUP_KEY
@@ -69,6 +71,16 @@ def evaluate_backup_alarms(
                     headline=f"a backup of volume {name} failed its test",
                     command=f"mill volume verify {name}",
                 )
+    if names := backups.list_volumes_that_lack_a_store(state, now_ms):
+        yield make_alarm(
+            AlarmKind.BACKUP,
+            "store",
+            "soon",
+            f"the data in {format_name_list(names)} is not backed up: {backups.NO_STORE_MESSAGE}; "
+            f"{backups.NO_STORE_HINT}, or write backup = false in a volume that needs no backup",
+            impact="all data in these volumes, if their disk fails",
+            headline="some volumes have no backup",
+        )
     yield from _evaluate_repository_alarms(state)
     images_without_backup = (
         backups.workloads_whose_image_has_no_backup(state)

@@ -119,11 +119,11 @@ def record_rival_clusters(state: State, command: c.RecordRivalClusters) -> State
 def begin_backup_job(state: State, command: c.BeginBackupJob) -> State:
     """Record the start of a backup, restore or verification job.
 
-    A volume has one job at a time, and one job per scheduled time. The first backup in a new store
-    is abandoned for any other job.
+    A volume has one job at a time, and one job per scheduled time. An implied backup is abandoned
+    for any other job.
     """
     backups = state.backups.get(command.volume, VolumeBackups())
-    if backups.job is not None and (command.is_first_in_store or not backups.job.is_first_in_store):
+    if backups.job is not None and (command.is_implied or not backups.job.is_implied):
         raise CommandRejectedError(
             f"cannot start another backup or restore job: a {backups.job.kind} of "
             f"{describe_backup_target(command.volume)} is already in "
@@ -170,7 +170,7 @@ def begin_backup_job(state: State, command: c.BeginBackupJob) -> State:
         seed_volume=command.like,
         preview=command.preview,
         by=command.by,
-        is_first_in_store=command.is_first_in_store,
+        is_implied=command.is_implied,
         deploy=command.deploy,
     )
     return _put_backups(
@@ -414,7 +414,10 @@ def end_backup_job(state: State, command: c.EndBackupJob) -> State:
     was_stopped = job.cancellation is not None or has_lost_its_deploy(state, job)
     if job.kind == "backup" and not (command.error and was_stopped):
         updated = replace(
-            updated, failure=command.error, failed_ms=state.time_ms if command.error else 0
+            updated,
+            failure=command.error,
+            failed_ms=state.time_ms if command.error else 0,
+            failure_count=command.failure_count,
         )
     if command.is_remote is not None:
         updated = replace(updated, is_remote=command.is_remote)

@@ -276,6 +276,8 @@ class UpgradeRecord(ImmutableRecord, frozen=True, kw_only=True, since=17):
     has_run: bool = True
     completed_by: str = ""
     undone_by: str = ""
+    is_implied: bool = ignorable_by_older_nodes(False)
+    """The service has no `upgrade` block."""
 
 
 class DataRollback(ImmutableRecord, frozen=True, kw_only=True, since=17):
@@ -1836,6 +1838,10 @@ class BackupSnapshot(ImmutableRecord, frozen=True, kw_only=True):
     fault: str = ""
     is_other_lineage: bool = added_in_format(10, False)
     is_for_upgrade: bool = ignorable_by_older_nodes(False)
+    is_nightly: bool = ignorable_by_older_nodes(False)
+    """mill made it without a `schedule`."""
+    is_unpaused: bool = ignorable_by_older_nodes(False)
+    """Its files were in use while they were copied."""
 
 
 class RestoredCopy(ImmutableRecord, frozen=True, since=17):
@@ -1846,7 +1852,12 @@ class RestoredCopy(ImmutableRecord, frozen=True, since=17):
     kept_secrets: tuple[bytes, ...]
 
 
-class BackupJob(ImmutableRecord, frozen=True, kw_only=True, rename={"seed_volume": "like"}):
+class BackupJob(
+    ImmutableRecord,
+    frozen=True,
+    kw_only=True,
+    rename={"seed_volume": "like", "is_implied": "is_first_in_store"},
+):
     """A backup, restore or verification. A volume has one job at a time, and a new leader resumes
     it.
 
@@ -1872,8 +1883,10 @@ class BackupJob(ImmutableRecord, frozen=True, kw_only=True, rename={"seed_volume
     preview: str = added_in_format(4, "")
     by: str = added_in_format(6, "")
     """The user who requested a restore."""
-    is_first_in_store: bool = added_in_format(12, False)
-    """The leader started this backup after a change of store. A user's job replaces it."""
+    is_implied: bool = added_in_format(12, False)
+    """No user or schedule asked for this backup, so any other job replaces it. With `due_ms`, it is
+    a nightly backup or a retry, and otherwise the first backup in a new store.
+    """
     has_given_way: bool = ignorable_by_older_nodes(False)
     """This dump was stopped once for a migration, at `since_ms`."""
     warnings: tuple[str, ...] = ignorable_by_older_nodes(())
@@ -1966,6 +1979,8 @@ class VolumeBackups(
     """When a backup that follows a migration was last tested."""
     kept_secrets: tuple[bytes, ...] = ignorable_by_older_nodes(())
     """The nonces of the secret versions that were an account's password after the last restore."""
+    failure_count: int = ignorable_by_older_nodes(0)
+    """How many backups have failed in a row; 0 if the last one is not to be retried."""
 
     @property
     def newest_snapshot(self) -> BackupSnapshot | None:

@@ -33,6 +33,7 @@ from reconciler.language.shared_limits_and_parsers import (
 )
 from reconciler.language.source_text_and_errors import DiagnosticError, quote_for_message
 from reconciler.language.spec import (
+    DEFAULT_KEEP_DAILY,
     VERIFY_MONTHLY_MS,
     VERIFY_NEVER_MS,
     EnvVar,
@@ -329,10 +330,18 @@ def _format_verify_interval(interval_ms: int) -> str:
     return value_formatting.format_duration(interval_ms)
 
 
+def _read_backup_schedule(cursor: ManifestReadCursor, value: SyntaxValue) -> str:
+    """Read a cron expression, or `false`, for which the result is ""."""
+    with contextlib.suppress(InvalidValueError):
+        if not read_bool(cursor, value):
+            return ""
+    return read_schedule(cursor, value)
+
+
 BACKUP_SCHEMA = BlockSchema(
     "`backup`",
     {
-        "schedule": AttributeSchema("schedule", read_schedule, '"0 3 * * *"'),
+        "schedule": AttributeSchema("schedule", _read_backup_schedule, '"0 3 * * *"'),
         "timezone": AttributeSchema("timezone", read_timezone, '"Europe/Berlin"'),
         "keep": AttributeSchema("keep", make_integer_parser(1, MAX_RETAINED_BACKUPS), "14"),
         "keep_daily": AttributeSchema(
@@ -412,14 +421,13 @@ def read_backup_block(cursor: ManifestReadCursor, block: Block) -> VolumeBackupS
                 "remove one of them",
             )
         )
-    if contents.has_attribute_or_block("timezone") and not contents.has_attribute_or_block(
-        "schedule"
-    ):
+    is_manual = contents.values.get("schedule") == ""
+    if is_manual and contents.has_attribute_or_block("timezone"):
         cursor.report_error(
             DiagnosticError(
                 starts["timezone"],
-                "`timezone` requires `schedule`",
-                'add schedule = "0 3 * * *", or remove `timezone`',
+                "`timezone` has no effect with schedule = false",
+                "remove one of them",
             )
         )
     if contents.has_attribute_or_block("secret") and not contents.has_attribute_or_block("to"):
@@ -452,16 +460,18 @@ def read_backup_block(cursor: ManifestReadCursor, block: Block) -> VolumeBackupS
         )
     if len(cursor.symbols.diagnostics) > errors_before:
         return None
-    return msgspec.convert(contents.values, VolumeBackupSpec)
+    keep_daily = 0 if "keep" in contents.values else DEFAULT_KEEP_DAILY
+    values = {"keep_daily": keep_daily, "is_manual": is_manual, **contents.values}
+    return msgspec.convert(values, VolumeBackupSpec)
 
 
 def render_backup_block(backup: VolumeBackupSpec | None) -> dict[str, str]:
     """Format a volume's backup settings as text, for display in a deploy plan."""
-    return (
-        {}
-        if backup is None
-        else {"backup": " ".join(["backup", *BACKUP_SCHEMA.render_non_default_attributes(backup)])}
-    )
+    if backup is None:
+        return {}
+    manual = ["schedule false"] if backup.is_manual else []
+    words = ["backup", *manual, *BACKUP_SCHEMA.render_non_default_attributes(backup)]
+    return {"backup": " ".join(words)}
 
 
 def _read_backup_opt_out(cursor: ManifestReadCursor, value: SyntaxValue) -> bool:
@@ -472,7 +482,7 @@ def _read_backup_opt_out(cursor: ManifestReadCursor, value: SyntaxValue) -> bool
     raise InvalidValueError(
         value.start,
         "must be a block, or false",
-        'write backup { schedule = "0 3 * * *" }, or backup = false if the data needs none',
+        "remove it to get a nightly backup, or write backup = false if the data needs none",
     )
 
 

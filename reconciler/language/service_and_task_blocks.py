@@ -320,6 +320,7 @@ _MANIFEST_NAME_BY_FIELD = {
 _MANIFEST_NAME_BY_FIELD |= {row.spec_field: name for name, row in SERVICE_SCHEMA.blocks.items()}
 _MANIFEST_NAME_BY_FIELD["needs_backup"] = "backup = false"
 _MANIFEST_NAME_BY_FIELD["skips_watch"] = "watch = false"
+_MANIFEST_NAME_BY_FIELD["is_manual"] = "schedule = false"
 _MANIFEST_NAME_BY_FIELD["UpgradeSpec"] = "upgrade"
 
 

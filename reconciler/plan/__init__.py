@@ -32,7 +32,8 @@ sources and their commits, and `cluster_file` compares the cluster's own setting
 | Which access rules does a rollback keep? | `kept_access_rules`, `access_rules` |
 | How is a spec stored? | `spec_commands` |
 | What does a rollback with data restore? | `data_rollback` |
-| Which backups are made, tested and kept? | `backups`, `backup_verification`, `backup_retention` |
+| Which backups are made? | `backups`, `implied_backups` |
+| Which backups are tested and kept? | `backup_verification`, `backup_retention` |
 | Which data has no backup? | `unprotected_volumes`, `dump_warnings` |
 | What may a restore bring back? | `restore_warnings`, `restored_passwords` |
 | How is a damaged hosted repository replaced? | `repository_repair` |

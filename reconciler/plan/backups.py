@@ -20,15 +20,19 @@ from reconciler.fsm.state_records import (
     IMAGES_BACKUP_KEY,
     BackupSnapshot,
     VolumeBackups,
+    VolumeRecord,
     persistent_volumes,
 )
 from reconciler.language.backups import RestoreMethod, infer_restore_method
-from reconciler.language.spec import ServiceSpec, Volume, VolumeBackupSpec
+from reconciler.language.spec import ServiceSpec, Volume, VolumeBackupSpec, Workload
+from reconciler.plan.backup_retention import DAY_MS
 from reconciler.plan.tasks import latest_due_time_ms
 from reconciler.util.containment import contain
 
 BACKUP_GRACE_PERIOD_MS = 2 * 3600 * 1000
 """How long after its due time a backup may take before it counts as overdue."""
+IMPLIED_BACKUP_FORMAT = 22
+"""The first format whose agents can make a backup gently, as those that no user asked for need."""
 NO_STORE_MESSAGE = "no backup location is configured"
 NO_STORE_HINT = "set one with: mill volume store LOCATION"
 
@@ -144,6 +148,54 @@ def scheduled_backup_policies(state: State) -> dict[str, VolumeBackupPolicy]:
     return {name: policy for name, policy in policies.items() if policy and policy.backup.schedule}
 
 
+def needs_backup(record: VolumeRecord, mounts: list[Volume]) -> bool:
+    """Return False for a preview's volume, and if a mount opts out and none has a backup block."""
+    return not record.preview and (
+        any(mount.backup for mount in mounts) or all(mount.needs_backup for mount in mounts)
+    )
+
+
+def mounts_by_volume(state: State) -> dict[str, list[Volume]]:
+    """Return the `volume` blocks of all deployed services and tasks, by volume name."""
+    specs: list[Workload | None] = [state.live_spec(name) for name in sorted(state.services)]
+    specs += [state.task_specs.get(task.spec_hash) for task in state.tasks.values()]
+    mounts: dict[str, list[Volume]] = {}
+    for spec in specs:
+        for volume in persistent_volumes(spec):
+            mounts.setdefault(volume.name, []).append(volume)
+    return mounts
+
+
+def find_unscheduled_volumes(state: State) -> dict[str, VolumeBackupSpec]:
+    """Return the settings of each volume in use whose manifest leaves the schedule to mill."""
+    settings = {}
+    for name, mounts in sorted(mounts_by_volume(state).items()) if state.volumes else ():
+        record = state.volumes.get(name)
+        backup = next((mount.backup for mount in mounts if mount.backup), VolumeBackupSpec())
+        is_stated = backup.schedule or backup.is_manual
+        if record and record.node and needs_backup(record, mounts) and not is_stated:
+            settings[name] = backup
+    return settings
+
+
+def find_nightly_backups(state: State) -> dict[str, VolumeBackupSpec]:
+    """Return the settings of each volume that is backed up nightly without a `schedule`."""
+    if state.store is None or not state.all_nodes_support_format(IMPLIED_BACKUP_FORMAT):
+        return {}
+    return find_unscheduled_volumes(state)
+
+
+def list_volumes_that_lack_a_store(state: State, now_ms: int) -> list[str]:
+    """Return the volumes that a store would get nightly backups of, once they are a day old.
+
+    A younger volume may be only a first try.
+    """
+    if state.store is not None or state.drill:
+        return []
+    records = (state.volumes[name] for name in find_unscheduled_volumes(state))
+    return [item.name for item in records if item.has_data and now_ms - item.made_ms >= DAY_MS]
+
+
 def find_backup_in_previous_store(backups: VolumeBackups) -> tuple[str, BackupSnapshot] | None:
     """Return the location and record of a volume's newest backup, if only previous stores have
     any.
@@ -213,7 +265,7 @@ def find_backup_problems(state: State, now_ms: int) -> Iterator[BackupProblem]:
         yield BackupProblem(
             CLUSTER_BACKUP_KEY,
             "the backup of the cluster state has been failing since "
-            f"{_format_time(cluster_backups.failed_ms)}: {cluster_backups.failure}",
+            f"{format_time(cluster_backups.failed_ms)}: {cluster_backups.failure}",
             cluster_backups.failed_ms,
             failed=True,
         )
@@ -222,15 +274,16 @@ def find_backup_problems(state: State, now_ms: int) -> Iterator[BackupProblem]:
         yield BackupProblem(
             IMAGES_BACKUP_KEY,
             "the backup of images stored only in this cluster has been failing "
-            f"since {_format_time(images.failed_ms)}: {images.failure}",
+            f"since {format_time(images.failed_ms)}: {images.failure}",
             images.failed_ms,
             failed=True,
             impact=_describe_image_loss(workloads_whose_image_has_no_backup(state)),
         )
     scheduled = scheduled_backup_policies(state)
+    nightly = find_nightly_backups(state)
     for name in find_volumes_to_back_up_in_new_store(state):
         backups = state.backups[name]
-        if backups.failure and name not in scheduled:
+        if backups.failure and name not in scheduled and name not in nightly:
             yield BackupProblem(
                 name,
                 f"volume {name} has no backup in the new store: {backups.failure}",
@@ -238,42 +291,47 @@ def find_backup_problems(state: State, now_ms: int) -> Iterator[BackupProblem]:
                 failed=True,
                 impact=f"all data in {name}, if the cluster is rebuilt from this store",
             )
-    for name, policy in scheduled.items():
+    for name in (*scheduled, *nightly):
         with contain("volume", name):
             backups = state.backups.get(name, VolumeBackups())
-            newest_ms = backups.newest_snapshot.at_ms if backups.newest_snapshot else 0
-            impact = (
-                f"data written to {name} since {_format_time(newest_ms)}, if its disk fails"
-                if newest_ms
-                else f"all data in {name}, if its disk fails"
-            )
+            policy = scheduled.get(name)
             if state.store is None:
                 yield BackupProblem(
                     name,
                     f"volume {name} is not backed up: {NO_STORE_MESSAGE}; {NO_STORE_HINT}",
-                    impact=impact,
+                    impact=_describe_data_loss(name, backups),
                 )
             elif backups.failure:
                 yield BackupProblem(
                     name,
-                    f"the backup of volume {name} failed at {_format_time(backups.failed_ms)}: "
+                    f"the backup of volume {name} failed at {format_time(backups.failed_ms)}: "
                     f"{backups.failure}",
                     backups.failed_ms,
                     failed=True,
-                    impact=impact,
+                    impact=_describe_data_loss(name, backups),
                 )
-            elif due_ms := _missed_due_ms(state, name, policy, backups, now_ms):
-                last = (
-                    f"the last backup is from {_format_time(newest_ms)}"
-                    if newest_ms
-                    else ("it has never been backed up")
-                )
-                yield BackupProblem(
-                    name,
-                    f"the backup of volume {name} was due at {_format_time(due_ms)}; {last}",
-                    due_ms,
-                    impact=impact,
-                )
+            elif policy and (due_ms := _missed_due_ms(state, name, policy, backups, now_ms)):
+                yield describe_missed_backup(state, name, due_ms)
+
+
+def describe_missed_backup(state: State, name: str, due_ms: int) -> BackupProblem:
+    """Return the problem of a backup that has not started since `due_ms`."""
+    backups = state.backups.get(name, VolumeBackups())
+    last = "it has never been backed up"
+    if newest := backups.newest_snapshot:
+        last = f"the last backup is from {format_time(newest.at_ms)}"
+    return BackupProblem(
+        name,
+        f"the backup of volume {name} was due at {format_time(due_ms)}; {last}",
+        due_ms,
+        impact=_describe_data_loss(name, backups),
+    )
+
+
+def _describe_data_loss(name: str, backups: VolumeBackups) -> str:
+    if newest := backups.newest_snapshot:
+        return f"data written to {name} since {format_time(newest.at_ms)}, if its disk fails"
+    return f"all data in {name}, if its disk fails"
 
 
 def _missed_due_ms(
@@ -360,7 +418,7 @@ def missing_image_hints(state: State) -> dict[str, str]:
     return hints
 
 
-def _format_time(at_ms: int) -> str:
+def format_time(at_ms: int) -> str:
     return f"{datetime.fromtimestamp(at_ms / 1000, UTC):%Y-%m-%d %H:%M} UTC"
 
 

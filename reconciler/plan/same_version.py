@@ -51,14 +51,22 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from reconciler.language.spec import ServiceSpec, Workload, spec_hash, without_cpu_origin
+from reconciler.language.spec import (
+    DEFAULT_KEEP_DAILY,
+    ServiceSpec,
+    Volume,
+    VolumeBackupSpec,
+    Workload,
+    spec_hash,
+    without_cpu_origin,
+)
 
 _Spec = TypeVar("_Spec", bound=Workload)
 
 
 def is_same_declared_spec(spec: Workload, other: Workload | None) -> bool:
-    """Return True if two specs are equal apart from an added default seccomp profile, and a CPU
-    origin or a `standby = true` that only one of them records.
+    """Return True if two specs are equal apart from what only one of them records: the default
+    seccomp profile or `keep_daily`, the CPU origin, or `standby = true`.
     """
     if other is None:
         return False
@@ -67,11 +75,20 @@ def is_same_declared_spec(spec: Workload, other: Workload | None) -> bool:
         other = without_cpu_origin(other)
     if isinstance(spec, ServiceSpec) and isinstance(other, ServiceSpec):
         spec = replace(spec, requests_standby=other.requests_standby)
-    return spec == other or _without_default_seccomp(spec) == _without_default_seccomp(other)
+    return spec == other or _without_added_defaults(spec) == _without_added_defaults(other)
 
 
-def _without_default_seccomp(spec: Workload) -> Workload:
+def _without_added_defaults(spec: Workload) -> Workload:
+    spec = replace(spec, volumes=tuple(map(_without_default_keep_daily, spec.volumes)))
     return replace(spec, seccomp="") if spec.seccomp == "default" else spec
+
+
+def _without_default_keep_daily(volume: Volume) -> Volume:
+    backup = volume.backup
+    if backup is None or backup.keep != VolumeBackupSpec().keep:
+        return volume
+    is_default = backup.keep_daily == DEFAULT_KEEP_DAILY
+    return replace(volume, backup=replace(backup, keep_daily=0)) if is_default else volume
 
 
 def has_settings_of(spec: Workload, other: Workload | None) -> bool:

@@ -6,25 +6,20 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from reconciler.fsm.apply_backups import restored_lineage_id
-from reconciler.fsm.apply_volumes import services_using_volumes
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import (
-    CLUSTER_BACKUP_KEY,
-    VolumeBackups,
-    VolumeRecord,
-    persistent_volumes,
-)
-from reconciler.language.spec import Volume, Workload
+from reconciler.fsm.state_records import CLUSTER_BACKUP_KEY, VolumeBackups, VolumeRecord
 from reconciler.plan.backups import (
     NO_STORE_HINT,
     NO_STORE_MESSAGE,
     find_backup_in_previous_store,
     find_backup_location,
+    find_nightly_backups,
     find_volumes_to_back_up_in_new_store,
+    list_volumes_that_lack_a_store,
+    mounts_by_volume,
+    needs_backup,
 )
 from reconciler.plan.first_starts import is_volume_in_deploy
-
-_OPT_OUT_HINT = "or write backup = false in the volume block if it needs none"
 
 
 class UnprotectedVolume(NamedTuple):
@@ -103,7 +98,7 @@ def _are_backups_on_own_disk(state: State, volume: str) -> bool:
     return not state.backups.get(CLUSTER_BACKUP_KEY, VolumeBackups()).is_remote
 
 
-def find_unprotected_volumes(state: State) -> Iterator[UnprotectedVolume]:
+def find_unprotected_volumes(state: State, now_ms: int) -> Iterator[UnprotectedVolume]:
     """Yield, by name, each volume that has neither a backup nor a schedule that can make one.
 
     Volumes of previews and those with `backup = false` are left out.
@@ -111,12 +106,13 @@ def find_unprotected_volumes(state: State) -> Iterator[UnprotectedVolume]:
     if not state.volumes:
         return
     all_mounts = mounts_by_volume(state)
+    nightly = find_nightly_backups(state)
+    alarmed = list_volumes_that_lack_a_store(state, now_ms)
     for name, record in sorted(state.volumes.items()):
         mounts = all_mounts.get(name, [])
         if not record.node or not needs_backup(record, mounts):
             continue
-        blocks = [mount.backup for mount in mounts if mount.backup]
-        is_scheduled = any(block.schedule for block in blocks)
+        is_scheduled = name in nightly or any(m.backup and m.backup.schedule for m in mounts)
         previous = find_backup_in_previous_store(state.backups.get(name, VolumeBackups()))
         if state.store and previous:
             yield UnprotectedVolume(
@@ -133,36 +129,13 @@ def find_unprotected_volumes(state: State) -> Iterator[UnprotectedVolume]:
             is_scheduled or state.backups.get(name, VolumeBackups()).newest_snapshot
         ):
             continue
-        if blocks and not state.store:
-            yield UnprotectedVolume(name, f"{NO_STORE_MESSAGE}; {NO_STORE_HINT}", is_scheduled)
-        elif blocks:
-            yield UnprotectedVolume(name, 'add schedule = "0 3 * * *" to the backup block')
-        elif services_using_volumes(state, [name]):
-            yield UnprotectedVolume(
-                name, f'add backup {{ schedule = "0 3 * * *" }}, {_OPT_OUT_HINT}'
-            )
-        elif mounts:
-            yield UnprotectedVolume(name, f"run mill volume backup {name}, {_OPT_OUT_HINT}")
+        if mounts and not state.store:
+            hint = f"{NO_STORE_MESSAGE}; {NO_STORE_HINT}"
+            yield UnprotectedVolume(name, hint, is_scheduled or name in alarmed)
+        elif mounts and record.has_data:
+            yield UnprotectedVolume(name, f"run mill volume backup {name}")
         elif record.has_data and not is_volume_in_deploy(state, name):
             yield UnprotectedVolume(
                 name,
                 f"nothing uses it: run mill volume backup {name}, or mill volume delete {name}",
             )
-
-
-def needs_backup(record: VolumeRecord, mounts: list[Volume]) -> bool:
-    """Return False for a preview's volume, and if a mount opts out and none has a backup block."""
-    return not record.preview and (
-        any(mount.backup for mount in mounts) or all(mount.needs_backup for mount in mounts)
-    )
-
-
-def mounts_by_volume(state: State) -> dict[str, list[Volume]]:
-    """Return the `volume` blocks of all deployed services and tasks, by volume name."""
-    specs: list[Workload | None] = [state.live_spec(name) for name in state.services]
-    specs += [state.task_specs.get(task.spec_hash) for task in state.tasks.values()]
-    mounts: dict[str, list[Volume]] = {}
-    for spec in specs:
-        for volume in persistent_volumes(spec):
-            mounts.setdefault(volume.name, []).append(volume)
-    return mounts

@@ -32,13 +32,13 @@ async def test_volume_without_backup_is_named_but_raises_no_alarm(
 ) -> None:
     status = await offline.run_async("status")
     (warning,) = [line for line in status.lines if "no backup" in line]
-    assert warning.startswith("warning: volume thumbs has no backup: add backup {")
+    assert warning == "warning: volume thumbs has no backup: run mill volume backup thumbs"
     assert status.code == 0
     assert "thumbs" not in (await offline.run_async("alarms")).out
     browser = await sign_in(sample.cluster)
     overview = await read_main(browser, "/")
     assert "/volumes#thumbs" in overview.partition("<dt>No backup</dt>")[2].partition("</dd>")[0]
-    assert (await read_main(browser, "/volumes")).count("backup = false") == 1
+    assert (await read_main(browser, "/volumes")).count("run mill volume backup thumbs") == 1
 
 
 async def test_nodes_show_use_beside_reservations_if_they_respond(

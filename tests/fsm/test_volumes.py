@@ -250,8 +250,8 @@ def submit_all(machine: FsmDriver, *commands: c.AnyCommand) -> None:
         ([RESTORE, MOVE, c.EndVolumeMove(("data",))], ACTIVATE, "moved to node-2"),
         ([HOLD], BACKUP, "is held"),
         (
-            [replace(BACKUP, is_first_in_store=True)],
-            replace(BACKUP, is_first_in_store=True),
+            [replace(BACKUP, is_implied=True)],
+            replace(BACKUP, is_implied=True),
             "in progress",
         ),
         ([], c.RequeueBackupJob("data", "j"), "has ended"),

@@ -230,7 +230,7 @@ def test_optional_password_and_path_are_not_secrets() -> None:
     assert 'SMTP_PASSWORD = "${secret(web.smtp-password)}"' in import_todos(text)
 
 
-def test_every_volume_but_a_cache_gets_one_backup() -> None:
+def test_every_volume_but_a_cache_is_backed_up_and_only_a_database_needs_a_block() -> None:
     by_name = import_specs(
         stack(
             "store: {image: ours, environment: [POSTGRES_USER=shop], "
@@ -240,15 +240,15 @@ def test_every_volume_but_a_cache_gets_one_backup() -> None:
         )
     )
     assert {
-        volume.path: volume.backup and volume.backup.dump
+        volume.path: (volume.needs_backup, volume.backup is not None)
         for spec in by_name.values()
         for volume in spec.volumes
     } == {
-        "/var/lib/postgresql/data": "",
-        "/up": None,
-        "/srv/up": "",
-        "/app/cache": None,
-        "/data": "",
+        "/var/lib/postgresql/data": (True, True),
+        "/up": (True, False),
+        "/srv/up": (True, False),
+        "/app/cache": (False, False),
+        "/data": (True, False),
     }
     assert isinstance(by_name["store"], ServiceSpec)
     assert by_name["store"].port == 5432

@@ -143,7 +143,7 @@ def test_sveltekit_follows_the_configured_adapter(adapter: str, text: str, tmp_p
         (
             {**FLASK, "db.py": "import sqlite3\nsqlite3.connect('var/app.db')\n"},
             "/app/var",
-            "backup",
+            'path = "/app/var"',
         ),
         (
             {**FLASK, "db.py": "URL = os.getenv('DB_URL', 'sqlite:///./app.db')\n"},

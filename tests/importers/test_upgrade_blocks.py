@@ -168,5 +168,5 @@ def test_mill_new_marks_its_databases_but_not_the_app(tmp_path: Path) -> None:
     services = read_generated_manifest(tmp_path / "a").services
     assert {spec.name: spec.upgrade_volume_names for spec in services if spec.upgrade} == {
         "a-postgres": ("a-postgres",),
-        "a-redis": (),
+        "a-redis": ("a-redis",),
     }

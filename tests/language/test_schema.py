@@ -101,7 +101,7 @@ def test_attribute_example_is_valid_and_appears_in_plan(kind: str, name: str) ->
         (HealthCheckSpec, env_health_volume_blocks.HEALTH_SCHEMA, {"kind"}),
         (Route, routes.ROUTE_SCHEMA, {"host"}),
         (Volume, env_health_volume_blocks.VOLUME_SCHEMA, {"name"}),
-        (VolumeBackupSpec, BACKUP_SCHEMA, set()),
+        (VolumeBackupSpec, BACKUP_SCHEMA, {"is_manual"}),
         (ImageBuildSpec, BUILD_SCHEMA, {"content"}),
         (FileBlock, container_settings.FILE_SCHEMA, {"path"}),
         (ListenPortSpec, routes.LISTEN_SCHEMA, {"protocol"}),

@@ -70,7 +70,7 @@ def test_earlier_migration_goes_first_unless_it_needs_the_backup(fields, deploy,
     [
         ({}, {}, True),
         ({}, {"due_ms": 0}, False),
-        ({}, {"due_ms": 0, "is_first_in_store": True}, True),
+        ({}, {"due_ms": 0, "is_implied": True}, True),
         ({}, {"has_given_way": True}, False),
         ({}, {"kind": "restore"}, False),
         ({"deploy.waiting_since_ms": 201}, {}, False),

@@ -45,10 +45,11 @@ def with_store(state: State) -> State:
 @pytest.mark.parametrize(
     ("setting", "has_store", "hint"),
     [
-        ("", False, "backup = false"),
-        ("", True, "backup = false"),
+        ("", False, "mill volume store"),
+        ("", True, None),
         ("backup {}", False, "mill volume store"),
-        ("backup {}", True, "add schedule"),
+        ("backup {}", True, None),
+        ("backup { schedule = false }", True, "mill volume backup data"),
         (NIGHTLY, False, "mill volume store"),
         (NIGHTLY, True, None),
         ("backup = false", False, None),
@@ -58,7 +59,7 @@ def test_volume_is_named_until_it_is_protected_or_opts_out(
     setting: str, has_store: bool, hint: str | None
 ) -> None:
     state = cluster_with(service_with(setting)).state
-    found = find_unprotected_volumes(with_store(state) if has_store else state)
+    found = find_unprotected_volumes(with_store(state) if has_store else state, 0)
     assert [(item.name, hint in item.hint) for item in found] == ([("data", True)] if hint else [])
 
 
@@ -86,11 +87,11 @@ def test_loss_of_node_counts_only_usable_backups_that_left_the_node(
 
 
 def test_volume_with_manual_backup_or_of_preview_is_not_named() -> None:
-    state = with_store(cluster_with(service_with("")).state)
+    state = with_store(cluster_with(service_with("backup { schedule = false }")).state)
     backups = {"data": VolumeBackups(snapshots=(BackupSnapshot(id="a", at_ms=1),))}
-    assert list(find_unprotected_volumes(replace(state, backups=backups))) == []
+    assert list(find_unprotected_volumes(replace(state, backups=backups), 0)) == []
     volumes = {"data": replace(state.volumes["data"], preview="shop-fix")}
-    assert list(find_unprotected_volumes(replace(state, volumes=volumes))) == []
+    assert list(find_unprotected_volumes(replace(state, volumes=volumes), 0)) == []
 
 
 def test_opting_out_restarts_nothing_and_excludes_a_backup_block() -> None:

@@ -53,7 +53,7 @@ service "search" {
 service "thumbs" {
   image = "registry.example.com/thumbs:4.1.2"
   port = 8080; cpu = 0.5; memory = "1G"
-  volume "thumbs" { path = "/data"; size = "2G" }
+  volume "thumbs" { path = "/data"; size = "2G"; backup { schedule = false } }
 }
 service "shop" {
   image = "registry.example.com/shop:7.3.0"

@@ -11,8 +11,6 @@ from reconciler.importers.manifest_writer import ImportedService, ManifestOutput
 from reconciler.importers.third_party_images import REGISTRY_PREFIX_RE
 from reconciler.language.dump_obstacles import find_dump_obstacle
 
-NIGHTLY_BACKUP_SCHEDULE = "0 3 * * *"
-BACKUP_RETENTION_COUNT = 14
 _PROVEN_IMAGES = {
     "postgres": "postgres",
     "postgis/postgis": "postgres",
@@ -46,7 +44,8 @@ _CACHE_PATH_RE = re.compile(
 
 
 def add_backups(services: list[ImportedService]) -> None:
-    """Add one `backup` block for each persistent volume that is not a cache.
+    """Leave caches out of the nightly backups, and give the data of databases and known apps a
+    `backup` block, which allows a longer pause, and which their `upgrade` block covers.
 
     A database is dumped if its image and mode are proven. Any other volume's files are copied,
     which is consistent because mill pauses the containers for it.
@@ -68,19 +67,9 @@ def add_backups(services: list[ImportedService]) -> None:
         if not is_database and _is_cache(service, volume):
             volume.add_comment("No backup, because this looks like a cache.")
             volume.attributes["backup"] = False
-        elif service.is_task:
-            volume.add_todo(
-                "this volume has no backup, because only a service's volume can have a schedule. "
-                "To back it up, run:\n"
-                f"  mill volume backup {service.project.names.volume_name(volume.label)}"
-            )
-        else:
-            schedule: dict[str, OutputValue] = {
-                "schedule": NIGHTLY_BACKUP_SCHEDULE,
-                "keep": BACKUP_RETENTION_COUNT,
-            }
+        elif not service.is_task and (is_database or service.third_party_image):
             dump = _choose_dump(service, volume) if is_database else {}
-            volume.blocks.append(ManifestOutputBlock("backup", attributes=schedule | dump))
+            volume.blocks.append(ManifestOutputBlock("backup", attributes=dump))
 
 
 def _is_cache(service: ImportedService, volume: ManifestOutputBlock) -> bool:

@@ -6,7 +6,6 @@ import re
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from reconciler.importers.compose.backups import BACKUP_RETENTION_COUNT, NIGHTLY_BACKUP_SCHEDULE
 from reconciler.importers.compose.upgrades import create_upgrade_block
 from reconciler.importers.known_images import DATABASE_STOP_TIMEOUT
 from reconciler.importers.manifest_writer import (
@@ -174,9 +173,7 @@ def describe_service(
     login = DatabaseLogin(
         name, server.user, secret_placeholder(f"{name}.password"), server.database
     )
-    backup = create_backup_block()
-    if server.dump:
-        backup.attributes["dump"] = server.dump
+    backup = ManifestOutputBlock("backup", attributes={"dump": server.dump} if server.dump else {})
     env: dict[str, OutputValue] = {
         key: value.format_map(login._asdict()) for key, value in server.env.items()
     }
@@ -270,9 +267,3 @@ def read_login(server: DatabaseServer, service: ServiceSpec) -> DatabaseLogin | 
             database = server.database
             is_known = bool(password or not option) and not service.files
     return DatabaseLogin(service.name, user, password, database) if is_known and database else None
-
-
-def create_backup_block() -> ManifestOutputBlock:
-    return ManifestOutputBlock(
-        "backup", attributes={"schedule": NIGHTLY_BACKUP_SCHEDULE, "keep": BACKUP_RETENTION_COUNT}
-    )

@@ -28,7 +28,7 @@ from reconciler.importers.project.blind_spots import (
 )
 from reconciler.importers.project.checklist import format_offer, format_step
 from reconciler.importers.project.database_plan import DatabasePlan
-from reconciler.importers.project.databases import REDIS_QUEUES, create_backup_block
+from reconciler.importers.project.databases import REDIS_QUEUES
 from reconciler.importers.project.detected_app import DOCKERFILE_HEADER, DetectedApp
 from reconciler.importers.project.detection import detect_app, fill_checklist
 from reconciler.importers.project.directory import (
@@ -680,6 +680,4 @@ class _ScaffoldBuilder:
                 volume = ManifestOutputBlock("volume", name, {"path": path, "size": "10Gi"})
                 if len(blocks) > 1:
                     volume.attributes["shared"] = True
-                if block is blocks[0]:
-                    volume.blocks.append(create_backup_block())
                 block.blocks.append(volume)

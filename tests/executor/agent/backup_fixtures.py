@@ -1,8 +1,10 @@
 from __future__ import annotations
 
+import contextlib
 import os
 import stat
-from collections.abc import AsyncIterator
+import subprocess
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
 
 import pytest
@@ -23,6 +25,16 @@ def volume(node: BackupTestNode) -> Path:
     (directory := node.volumes / "db.1").mkdir()
     (directory / "page").write_text("saved")
     return directory
+
+
+@contextlib.contextmanager
+def mount_disk(path: Path, options: str) -> Iterator[Path]:
+    path.mkdir(exist_ok=True)
+    subprocess.run(["mount", "-t", "tmpfs", "-o", options, "tmpfs", path], check=True)
+    try:
+        yield path
+    finally:
+        subprocess.run(["umount", "--lazy", path], check=True)
 
 
 def describe_tree(directory: Path) -> dict[str, tuple[object, ...]]:

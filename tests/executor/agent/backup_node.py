@@ -140,6 +140,7 @@ class BackupTestNode:
         known: bool = False,
         pause: bool = True,
         pinned: tuple[str, ...] = (),
+        **fields: object,
     ) -> BackupJobReport:
         return await self.run_job(
             VolumeBackupRequest(
@@ -155,6 +156,7 @@ class BackupTestNode:
                 known=known,
                 pause=pause,
                 pinned=pinned,
+                **fields,
             )
         )
 

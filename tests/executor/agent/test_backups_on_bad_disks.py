@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 import re
 import shutil
 import subprocess
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -17,21 +15,11 @@ from reconciler.executor.agent.backups import file_backups, volume_mirror
 from reconciler.executor.agent.backups.restore_room import NoRoomForRestoreError, RestoreRoomGuard
 from reconciler.executor.agent.backups.volume_mirror import VolumeMirror, find_unreadable_file
 from reconciler.executor.leader.volumes.verification_results import is_inconclusive
-from tests.executor.agent.backup_fixtures import describe_tree, node, volume
+from tests.executor.agent.backup_fixtures import describe_tree, mount_disk, node, volume
 from tests.executor.agent.backup_node import JOB_TIMEOUT_S, BackupTestNode
 
 __all__ = ["node", "volume"]
 MB = 10**6
-
-
-@contextlib.contextmanager
-def mount_disk(path: Path, options: str) -> Iterator[Path]:
-    path.mkdir(exist_ok=True)
-    subprocess.run(["mount", "-t", "tmpfs", "-o", options, "tmpfs", path], check=True)
-    try:
-        yield path
-    finally:
-        subprocess.run(["umount", "--lazy", path], check=True)
 
 
 @pytest.mark.slow

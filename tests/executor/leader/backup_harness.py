@@ -107,12 +107,20 @@ class BackupHarness:
             ]
         return steps[-1]
 
-    async def until(self, predicate: Callable[[VolumeBackups], object]) -> VolumeBackups:
+    async def until(
+        self, predicate: Callable[[VolumeBackups], object], volume: str = "db"
+    ) -> VolumeBackups:
         async with asyncio.timeout(TIMEOUT_S):
             state = await self.cluster.ledger.wait_until(
-                lambda state: bool(predicate(state.backups.get("db", VolumeBackups())))
+                lambda state: bool(predicate(state.backups.get(volume, VolumeBackups())))
             )
-        return state.backups["db"]
+        return state.backups[volume]
+
+    async def advance(self, duration_ms: int) -> None:
+        """Advance the clock, and start a new leader, which looks at the schedules at once."""
+        await self.stop_leader()
+        self.cluster.clock.step_ms += duration_ms
+        self.start_leader()
 
     def advance_past_next_due_time(self) -> None:
         """Advance the clock to one minute after the next scheduled backup."""

@@ -148,7 +148,9 @@ def _build_status(
         unprotected_volumes=tuple(
             UnprotectedVolumeRow(volume.name, volume.hint, volume.has_alarm)
             for volume in list_contained(
-                "section", "backups", lambda: find_unprotected_volumes(state)
+                "section",
+                "backups",
+                lambda: find_unprotected_volumes(state, backend.clock.wall_ms()),
             )
         )
         or UNSET,

@@ -48,16 +48,13 @@ from reconciler.plan.backup_verification import (
     find_backup_kept_beyond_limit,
     find_verification_problem,
 )
+from reconciler.plan.backups import find_nightly_backups, mounts_by_volume, needs_backup
 from reconciler.plan.first_starts import is_volume_in_deploy
 from reconciler.plan.restore_warnings import (
     warn_about_migrations_newer_than_data,
     warn_about_secrets_newer_than_backup,
 )
-from reconciler.plan.unprotected_volumes import (
-    estimate_loss_of_node,
-    mounts_by_volume,
-    needs_backup,
-)
+from reconciler.plan.unprotected_volumes import estimate_loss_of_node
 from reconciler.plan.upgrades import find_upgrades_by_backup
 from reconciler.plan.volume_recovery import describe_holds
 from reconciler.plan.volumes import (
@@ -162,6 +159,7 @@ def _iter_backup_rows(state: State, name: str, backups: VolumeBackups) -> Iterat
             verified=responses.format_optional_timestamp(snapshot.verified_ms),
             fault=snapshot.fault,
             other_lineage=snapshot.is_other_lineage,
+            unpaused=snapshot.is_unpaused,
             upgrades=tuple(
                 BackupUpgradeRow(service, record.old_image, dict(record.revisions)[service].number)
                 for service, record in sorted(upgrades.get(snapshot.id, {}).items())
@@ -279,7 +277,8 @@ def _build_volume_row(
         tried=any(item.verified_ms and not item.fault for item in backups.snapshots),
         verification_failure=verification.failure,
         verification_not_run=verification.not_run,
-        scheduled=any(item.backup and item.backup.schedule for item in mounts),
+        scheduled=any(item.backup and item.backup.schedule for item in mounts)
+        or record.name in find_nightly_backups(state),
         needs_backup=needs_backup(record, mounts),
         held=holds.get(record.name, ""),
         total_loss=loss.total_reason,

@@ -48,4 +48,5 @@ def _find_surplus(request: VolumeBackupRequest, snapshots: Sequence[ResticSnapsh
         request.spared,
         keep_daily=request.keep_daily,
         pinned=request.pinned,
+        has_schedule=request.has_schedule,
     )

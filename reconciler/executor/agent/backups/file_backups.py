@@ -9,27 +9,48 @@ import shutil
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
-from reconciler.errors import Unprocessable
+from reconciler.errors import Unprocessable, printable
 from reconciler.executor.agent.backups import restic
 from reconciler.executor.agent.backups.loader import STAGING_DIR
 from reconciler.executor.agent.backups.volume_mirror import VolumeMirror, find_unreadable_file
+from reconciler.executor.containerd.file_kinds import is_database_directory, is_database_file
 from reconciler.executor.storage.mount_table import find_file_system
 from reconciler.util.sizes import format_approximate_size
 
 MAX_PAUSE_S = 30.0
 """The limit of a pause. A local disk copies several gigabytes in that time."""
+SHORT_PAUSE_S = 4.5
+"""The limit of all pauses of a backup that no user asked for. Freezing and thawing may take the
+rest of 5 seconds.
+"""
 SMALL_VOLUME_BYTES, SMALL_VOLUME_FILES = 32 << 20, 2_000
 """A directory within these limits is copied in a fraction of a second, so it needs no first pass.
 """
+_DUMP_BY_MARKER = {
+    "PG_VERSION": "postgres",
+    "aria_log_control": "mariadb",
+    "ibdata1": "mysql",
+    "WiredTiger": "mongodb",
+}
+"""The `dump` for a database directory with this file. MariaDB has MySQL's file too."""
+_LONG_PAUSE = f"backup {{ }}, which allows a pause of {MAX_PAUSE_S:.0f} s"
+
+
+class PauseTooLongError(Unprocessable):
+    """A copy of files did not finish within the limit of its pause."""
+
+    problem_type = "pause-too-long"
 
 
 class FileBackup(msgspec.Struct, kw_only=True):
     """One backup of `directory`, whose containers `holders` are frozen inside `pause`.
 
-    Without `pause`, the files are read while they are in use.
+    Without `pause`, the files are read while they are in use. So they are if `has_short_pause` is
+    set and that pause is too short, unless they include a database.
     """
 
     repository: restic.ResticRepository
@@ -39,7 +60,9 @@ class FileBackup(msgspec.Struct, kw_only=True):
     holders: tuple[str, ...]
     pause: Callable[[tuple[str, ...]], AbstractAsyncContextManager[None]] | None
     on_progress: Callable[[str], None]
+    has_short_pause: bool = False
     _first_pass: str = ""
+    _paused_s: float = 0.0
 
     async def run(self) -> restic.ResticSummary:
         """Store the snapshot. Raises MillError if the store fails, or the pause gets too long."""
@@ -53,6 +76,20 @@ class FileBackup(msgspec.Struct, kw_only=True):
             return await self._upload(self.tags)
         if self.pause is None:
             return await self._upload_without_pause()
+        try:
+            return await self._upload_with_pause()
+        except PauseTooLongError:
+            if not self.has_short_pause:
+                raise
+        if database := await asyncio.to_thread(_find_database, self.directory):
+            raise PauseTooLongError(
+                f"a pause of 5 s is too short to copy the database at {database.path} in the "
+                "volume, and a copy without a pause may be damaged",
+                hint=f"add this to the volume block: {database.block}",
+            )
+        return await self._upload_without_pause()
+
+    async def _upload_with_pause(self) -> restic.ResticSummary:
         is_small = await asyncio.to_thread(_is_small_directory, self.directory)
         try:
             return await self._upload_mirror(is_small=is_small)
@@ -82,7 +119,7 @@ class FileBackup(msgspec.Struct, kw_only=True):
     async def _upload_without_pause(self) -> restic.ResticSummary:
         """Upload files that may vanish meanwhile. restic reports those like unreadable ones."""
         self.on_progress("copying while the volume is in use")
-        summary = await self._upload(self.tags, in_use=True)
+        summary = await self._upload((*self.tags, restic.UNPAUSED_TAG), in_use=True)
         if summary.is_incomplete:
             stored = await self._list_stored_files(summary.snapshot_id)
             if error := await asyncio.to_thread(find_unreadable_file, self.directory, stored):
@@ -90,7 +127,7 @@ class FileBackup(msgspec.Struct, kw_only=True):
                 raise Unprocessable(
                     f"the backup is incomplete: {error}", hint="check the node's disk"
                 )
-        return summary
+        return msgspec.structs.replace(summary, is_unpaused=True)
 
     async def _upload_mirror(self, *, is_small: bool) -> restic.ResticSummary:
         """Mirror the volume during a pause, and upload that. Raises OSError if the disk fails."""
@@ -130,11 +167,17 @@ class FileBackup(msgspec.Struct, kw_only=True):
     @contextlib.asynccontextmanager
     async def _pause_within_limit(self, explain: Callable[[], str]) -> AsyncIterator[None]:
         assert self.pause is not None, "a backup without a pause has returned earlier"
+        limit_s = SHORT_PAUSE_S - self._paused_s if self.has_short_pause else MAX_PAUSE_S
+        clock = asyncio.get_running_loop().time
         try:
-            async with self.pause(self.holders), asyncio.timeout(MAX_PAUSE_S):
-                yield
+            async with self.pause(self.holders), asyncio.timeout(limit_s):
+                started_at = clock()
+                try:
+                    yield
+                finally:
+                    self._paused_s += clock() - started_at
         except TimeoutError:
-            raise Unprocessable(
+            raise PauseTooLongError(
                 f"the backup was stopped, because it would have paused {self._names} for over "
                 f"{MAX_PAUSE_S:.0f} s",
                 hint=explain(),
@@ -148,6 +191,27 @@ def _explain_long_pause(mirror: VolumeMirror) -> str:
         size = format_approximate_size(mirror.changed_bytes)
         cause = f"too much data changes: files of {size} changed, and each is copied whole"
     return f"{cause}; in the `backup` block, set pause = false for uploads, or dump a database"
+
+
+class _Database(NamedTuple):
+    """A database's path in its volume, and the `backup` block that copes with it."""
+
+    path: str
+    block: str
+
+
+def _find_database(directory: Path) -> _Database | None:
+    for parent, _, files in os.walk(directory):
+        path = Path("/", os.path.relpath(parent, directory))
+        if is_database_directory(files):
+            dump = next((name for marker, name in _DUMP_BY_MARKER.items() if marker in files), "")
+            block = f'backup {{ dump = "{dump}" }}' if dump else _LONG_PAUSE
+            return _Database(printable(str(path)), block)
+        for name in files:
+            with contextlib.suppress(FileNotFoundError):
+                if is_database_file(Path(parent, name)):
+                    return _Database(printable(str(path / name)), _LONG_PAUSE)
+    return None
 
 
 def _is_small_directory(directory: Path) -> bool:

@@ -14,7 +14,7 @@ import shutil
 import threading
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -59,6 +59,7 @@ from reconciler.executor.agent.backups.restic import (
     snapshot_lineage_tag,
 )
 from reconciler.executor.agent.backups.restore_room import NoRoomForRestoreError, RestoreRoomGuard
+from reconciler.executor.agent.backups.store_room import back_up_within_room
 from reconciler.executor.agent.backups.temporary_instances import BackupCheckNotRunError
 from reconciler.executor.agent.container_runtime_interface import (
     ContainerRuntime,
@@ -102,6 +103,7 @@ class _BackupJob(msgspec.Struct):
     place: ResticRepositoryConfig
     step: str = ""
     is_abandoned: bool = False
+    has_paused: bool = False
     reports: list[BackupJobReport] = msgspec.field(default_factory=list)
     warnings: list[str] = msgspec.field(default_factory=list)
     updated: asyncio.Event = msgspec.field(default_factory=asyncio.Event)
@@ -113,7 +115,7 @@ class _BackupJob(msgspec.Struct):
         """Add a progress or result report of this backup job, for all current and
         future listeners.
         """
-        self.reports.append(report)
+        self.reports.append(replace(report, has_paused=self.has_paused))
         self.updated.set()
         self.updated = asyncio.Event()
 
@@ -159,7 +161,7 @@ class BackupJobRunner:
         self._key = cluster_key
         self._export_cluster = export_cluster
         self._jobs: dict[str, _BackupJob] = {}
-        self._first_backups: dict[str, _BackupJob] = {}
+        self._implied_backups: dict[str, _BackupJob] = {}
         self._restore_slots = asyncio.Semaphore(MAX_CONCURRENT_RESTORES)
         self._lookup_slots = asyncio.Semaphore(MAX_CONCURRENT_RESTORES)
 
@@ -177,18 +179,19 @@ class BackupJobRunner:
             yield job.stored if job and job.stored else BackupJobReport(done=True)
             return
         is_backup = isinstance(request, VolumeBackupRequest)
-        is_first = isinstance(request, VolumeBackupRequest) and request.only_if_first
+        is_implied = isinstance(request, VolumeBackupRequest) and (
+            request.is_implied or request.only_if_first
+        )
         if job is None or job.is_abandoned or self._has_changed(job.place, request.place):
-            # Any backup replaces the automatic first backup in a new store, as it does in the
-            # replicated state.
+            # Any backup replaces an implied one, as it does in the replicated state.
             replaced = job or (
-                self._first_backups.pop(request.place.name, None) if is_backup else None
+                self._implied_backups.pop(request.place.name, None) if is_backup else None
             )
             previous = replaced.task if replaced else None
             job = self._jobs[request.job] = _BackupJob(request.place)
             job.task = asyncio.create_task(self._run_job(request, job, previous))
-            if is_first:
-                self._first_backups[request.place.name] = job
+            if is_implied:
+                self._implied_backups[request.place.name] = job
             self._prune_finished_jobs()
         sent_count = 0
         try:
@@ -204,7 +207,7 @@ class BackupJobRunner:
         finally:
             if isinstance(request, VolumeRestoreRequest) and request.is_background and job.task:
                 job.task.cancel()
-            elif is_first and job.task and not job.is_abandoned:  # a restore may have replaced it
+            elif is_implied and job.task and not job.is_abandoned:  # a restore may have replaced it
                 job.is_abandoned = job.task.cancel()
 
     async def close(self) -> None:
@@ -354,14 +357,18 @@ class BackupJobRunner:
                 *backup_lineage.build_missed_backup_tags(request, own),
                 *((DUMP_TAG,) if request.command else ()),
                 *((restic.UPGRADE_TAG,) if request.is_for_upgrade else ()),
+                *((restic.NIGHTLY_TAG,) if request.is_nightly else ()),
                 *restic.order_tags(snapshots, round(time.time() * 1000)),
             )
             started_at = datetime.now(UTC)  # restic dates a snapshot by its start, too
-            summary = await (
-                self._store_dump(request, repository, tags, job)
-                if request.command
-                else self._store_files(request, repository, tags, job)
-            )
+            store = self._store_dump if request.command else self._store_files
+            back_up = partial(store, request, repository, tags, job)
+            if request.is_implied and repository.location.startswith("/"):
+                min_bytes = 0 if snapshots else await self._estimate_first_backup_bytes(request)
+                summary = await back_up_within_room(repository, back_up, min_bytes)
+            else:
+                summary = await back_up()
+            tags += (restic.UNPAUSED_TAG,) if summary.is_unpaused else ()
             snapshot_id = summary.snapshot_id
             sizes[snapshot_id] = summary.total_bytes_processed
             snapshots.append(restic.ResticSnapshot(snapshot_id, snapshot_id, started_at, tags))
@@ -381,6 +388,12 @@ class BackupJobRunner:
             snapshots = await self._prune_snapshots(repository, snapshots, expired_ids)
             job.stored = replace(job.stored, snapshots=build_records(snapshots))
         return job.stored
+
+    async def _estimate_first_backup_bytes(self, request: VolumeBackupRequest) -> int:
+        """Return the size of a volume's files, or 0 for a dump, which may be far smaller."""
+        if request.command:
+            return 0
+        return max(0, await measure_disk_usage(self._volumes_dir / request.folder))
 
     async def _select_history(
         self,
@@ -464,13 +477,18 @@ class BackupJobRunner:
         tags: tuple[str, ...],
         job: _BackupJob,
     ) -> restic.ResticSummary:
+        def pause(holders: tuple[str, ...]) -> AbstractAsyncContextManager[None]:
+            job.has_paused = True
+            return self._containers.pause(holders)
+
         return await FileBackup(
             repository=repository,
             directory=self._volumes_dir / request.folder,
             tags=tags,
             first_pass_tags=(FIRST_PASS_TAG, *_lineage_tags(request)),
             holders=request.holders,
-            pause=self._containers.pause if request.pause else None,
+            pause=pause if request.pause else None,
+            has_short_pause=request.has_short_pause,
             on_progress=job.report_progress,
         ).run()
 

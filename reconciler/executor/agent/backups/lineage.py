@@ -162,6 +162,7 @@ def find_expired_snapshots(
     *,
     keep_daily: int = 0,
     pinned: Collection[str] = (),
+    has_schedule: bool = False,
 ) -> set[str]:
     """Return the IDs of the surplus backups of a lineage, and of its first passes.
 
@@ -177,7 +178,9 @@ def find_expired_snapshots(
         # Versions before 0.10.0 gave a first pass no lineage.
         and (tag in snapshot.tags or (not get_snapshot_lineage(snapshot) and own == complete))
     ]
-    surplus = find_surplus_backups(to_snapshot_records(own), keep, keep_daily, pinned) - {spared}
+    records = to_snapshot_records(own)
+    surplus = find_surplus_backups(records, keep, keep_daily, pinned, has_schedule=has_schedule)
+    surplus.discard(spared)
     expired = [snapshot for snapshot in own if snapshot.short_id in surplus]
     # Pruning takes as long as a small backup, so first passes wait until a prune is due anyway.
     if not expired and len(first_passes) <= MAX_FIRST_PASS_SNAPSHOTS:

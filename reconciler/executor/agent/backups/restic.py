@@ -199,6 +199,7 @@ class ResticSummary(msgspec.Struct, frozen=True):
     files_unmodified: int = 0
     message_type: str = ""
     is_incomplete: bool = False
+    is_unpaused: bool = False
 
 
 class ParentSnapshot(NamedTuple):
@@ -420,6 +421,12 @@ async def delete_snapshots(repository: ResticRepository, ids: list[str]) -> None
         raise BackupStoreError("pruning is postponed, because a restore may need these backups")
     if ids:
         await _run_checked(repository, "forget", "--prune", *ids)
+
+
+async def remove_unused_data(repository: ResticRepository) -> None:
+    """Delete what an interrupted backup has uploaded. This needs no free space."""
+    if not repository.keeps_all:
+        await _run_checked(repository, "prune", "--max-repack-size", "0")
 
 
 async def restore_directory(
@@ -849,6 +856,9 @@ def redact_repository_location(location: str) -> str:
 COMPLETE_TAG, FIRST_PASS_TAG, DUMP_TAG = "mill", "mill-warm", "dump"
 """The tags of a complete backup, of a first pass over files in use, and of a command's output."""
 UPGRADE_TAG = "upgrade"
+NIGHTLY_TAG = "nightly"
+UNPAUSED_TAG = "unpaused"
+"""Marks a copy of files that were in use meanwhile."""
 LINEAGE_TAG_PREFIX = "line="
 """Every snapshot belongs to a lineage: the backups of one cluster, or of one volume in it."""
 _CLUSTER_LINEAGE_SUFFIX_RE = re.compile(r"-[0-9a-f]{60}$")
@@ -924,6 +934,8 @@ def to_snapshot_records(
             at_ms=snapshot.started_at_ms,
             dump=DUMP_TAG in snapshot.tags,
             is_for_upgrade=UPGRADE_TAG in snapshot.tags,
+            is_nightly=NIGHTLY_TAG in snapshot.tags,
+            is_unpaused=UNPAUSED_TAG in snapshot.tags,
             bytes=(sizes or {}).get(snapshot.short_id, 0),
             is_other_lineage=bool(lineage) and snapshot_lineage_tag(lineage) not in snapshot.tags,
         )

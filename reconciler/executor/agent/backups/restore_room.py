@@ -51,14 +51,14 @@ class RestoreRoomGuard:
         await self.wait_for_room(min_bytes)
         watched = [self._directory]
         with contextlib.suppress(FileNotFoundError):
-            if not _describe_shortage([scratch_dir]):
+            if not describe_shortage([scratch_dir]):
                 watched.append(scratch_dir)
         self._claimed_bytes += min_bytes
         task = asyncio.ensure_future(restore())
         try:
             while not task.done():
                 await asyncio.wait({task}, timeout=POLL_INTERVAL_S)
-                if shortage := await asyncio.to_thread(_describe_shortage, watched):
+                if shortage := await asyncio.to_thread(describe_shortage, watched):
                     raise NoRoomForRestoreError(f"{_NO_ROOM}: {shortage}", hint=_HINT)
             return task.result()
         finally:
@@ -81,7 +81,7 @@ class RestoreRoomGuard:
             free_bytes = await asyncio.to_thread(measure_free_bytes, self._directory)
             if released.is_set():
                 continue
-            reserve_bytes = _get_reserve_bytes(os.statvfs(self._directory))
+            reserve_bytes = get_reserve_bytes(os.statvfs(self._directory))
             if size_bytes + self._claimed_bytes <= free_bytes - reserve_bytes:
                 return
             if not self._claimed_bytes:
@@ -94,14 +94,15 @@ class RestoreRoomGuard:
             await released.wait()
 
 
-def _get_reserve_bytes(disk: os.statvfs_result) -> int:
+def get_reserve_bytes(disk: os.statvfs_result) -> int:
     return compute_disk_reserve_bytes(disk.f_blocks * disk.f_frsize)
 
 
-def _describe_shortage(directories: list[Path]) -> str:
+def describe_shortage(directories: list[Path]) -> str:
+    """Say which directory's disk has reached its reserve, or return ""."""
     for directory in directories:
         disk = os.statvfs(directory)
-        if disk.f_bavail * disk.f_frsize < (reserve_bytes := _get_reserve_bytes(disk)):
+        if disk.f_bavail * disk.f_frsize < (reserve_bytes := get_reserve_bytes(disk)):
             reserve = format_approximate_size(reserve_bytes)
             return f"stopped at the reserve of {reserve} on the disk of {directory}"
         if disk.f_favail < disk.f_files // DISK_RESERVE_DIVISOR:

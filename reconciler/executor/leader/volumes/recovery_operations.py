@@ -27,6 +27,7 @@ from reconciler.plan.backups import (
     NO_STORE_HINT,
     NO_STORE_MESSAGE,
     find_backup_location,
+    mounts_by_volume,
     restorable_volumes,
 )
 from reconciler.plan.restore_warnings import (
@@ -35,7 +36,6 @@ from reconciler.plan.restore_warnings import (
     warn_about_secrets_newer_than_backup,
 )
 from reconciler.plan.restored_passwords import list_kept_secrets
-from reconciler.plan.unprotected_volumes import mounts_by_volume
 from reconciler.plan.volume_recovery import NO_BACKUP_REASON, VolumeOutcome, list_volume_outcomes
 from reconciler.plan.volumes import volume_not_found_error
 

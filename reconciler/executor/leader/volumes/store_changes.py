@@ -73,7 +73,7 @@ def find_due_first_backups(state: State, now_ms: int) -> list[str]:
     if state.store is None or state.drill:
         return []
     jobs = (backups.job for backups in state.backups.values())
-    busy_nodes = {job.node for job in jobs if job and job.is_first_in_store}
+    busy_nodes = {job.node for job in jobs if job and job.is_implied}
     return [
         name
         for name in find_volumes_to_back_up_in_new_store(state)

@@ -55,7 +55,7 @@ def is_ready_for_job(state: State, volume: str) -> bool:
     """Return True if a volume is not moving, and has no job that a new one must wait for."""
     job = state.backups.get(volume, VolumeBackups()).job
     record = state.volumes.get(volume)
-    return (job is None or job.is_first_in_store) and (record is None or record.move is None)
+    return (job is None or job.is_implied) and (record is None or record.move is None)
 
 
 async def announce(ctx: DeployContext, message: str, *, keep: bool = False) -> None:

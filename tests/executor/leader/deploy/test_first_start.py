@@ -47,7 +47,7 @@ async def test_only_the_first_start_outlasts_the_deadline(tmp_path: Path, has_ta
         prepare = task("prepare", volumes=DATA, run="before")
         first = await start_slowly(w, database(), tasks=(prepare,) * has_task)
         await asyncio.sleep(10)
-        hints = [volume.hint for volume in find_unprotected_volumes(w.ledger.state)]
+        hints = [volume.hint for volume in find_unprotected_volumes(w.ledger.state, 0)]
         assert "volume delete" not in str(hints)
         w.nodes["node-1"].runtime.failing_probes.clear()
         assert (await w.has_ended(first)).outcome == "deployed"

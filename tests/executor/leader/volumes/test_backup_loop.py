@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from reconciler.alarms.restore_rules import evaluate_rival_alarms
 from reconciler.errors import Conflict, MillError
+from reconciler.executor.agent.backups import file_backups
 from reconciler.executor.leader.cluster_backup import create_backup
 from reconciler.executor.leader.volumes.new_volume_restores import restore_new_volumes
 from reconciler.executor.leader.volumes.recovery_operations import (
@@ -36,6 +37,7 @@ from reconciler.fsm.state_records import (
 )
 from reconciler.language.spec import Volume, VolumeBackupSpec
 from reconciler.plan.backups import find_backup_problems
+from reconciler.plan.implied_backups import FIRST_RETRY_DELAY_MS
 from reconciler.plan.releases.change_history import list_cluster_changes
 from reconciler.plan.unprotected_volumes import estimate_loss_of_node, find_unprotected_volumes
 from reconciler.util.clock import format_rfc3339
@@ -88,6 +90,49 @@ async def test_failed_scheduled_backup_raises_alarm_until_one_succeeds(
     await backup_harness.stop_leader()
     (missed,) = find_backup_problems(ledger.state, ledger.clock.wall_ms() + 2 * DAY_MS)
     assert "the backup of volume db was due at" in missed.text
+
+
+@pytest.mark.slow
+async def test_failed_backup_is_retried_and_the_retry_gives_way_to_a_user(
+    backup_harness: BackupHarness,
+) -> None:
+    containers = backup_harness.node.containers
+    containers.fails = True
+    backup_harness.advance_past_next_due_time()
+    backup_harness.start_leader()
+    await backup_harness.until(lambda backups: backups.failure_count == 1)
+    await backup_harness.advance(FIRST_RETRY_DELAY_MS)
+    await backup_harness.until(lambda backups: backups.failure_count == 2)
+    containers.fails = False
+    containers.may_finish.clear()
+    await backup_harness.advance(2 * FIRST_RETRY_DELAY_MS)
+    await wait_until(lambda: containers.running_dumps == 1, TIMEOUT_S)
+    job = await backup_harness.operations.start_job("backup", "db")
+    containers.may_finish.set()
+    done = await backup_harness.until(lambda backups: backups.last.id == job.id)
+    assert (done.failure, done.failure_count) == ("", 0)
+
+
+@pytest.mark.slow
+async def test_volume_without_a_block_is_backed_up_nightly_and_paused_once_a_night(
+    backup_harness: BackupHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = backup_harness.cluster
+    volume = Volume(name="rows", path="/data", size_bytes=10**6)
+    await cluster.has_ended(await cluster.deploy(slow_start_service("web", volumes=(volume,))))
+    backup_harness.node.init_repositories("volumes/rows")
+    directory = backup_harness.node.volumes / cluster.ledger.state.volumes["rows"].folder
+    (directory / "PG_VERSION").write_text("17")
+    await backup_harness.advance(DAY_MS)
+    first = await backup_harness.until(lambda backups: backups.last is not None, "rows")
+    assert [(item.is_nightly, item.is_unpaused) for item in first.snapshots] == [(True, False)]
+
+    monkeypatch.setattr(file_backups, "SHORT_PAUSE_S", 0)
+    await backup_harness.advance(DAY_MS)
+    failed = await backup_harness.until(lambda backups: backups.failure, "rows")
+    (problem,) = find_backup_problems(cluster.ledger.state, cluster.clock.wall_ms())
+    assert 'backup { dump = "postgres" }' in problem.text
+    assert (failed.failure_count, len(backup_harness.node.containers.paused_allocs)) == (0, 2)
 
 
 async def test_job_that_keeps_raising_fails_and_does_not_block_the_next_one(
@@ -355,14 +400,14 @@ async def test_volume_is_unprotected_in_a_new_store_until_mill_has_backed_it_up_
     _, warnings = await backup_harness.operations.set_backup_location(str(second), None, "")
     assert "no recorded backup of db" in warnings[0]
     await backup_harness.until(lambda backups: backups.job)
-    assert [volume.name for volume in find_unprotected_volumes(ledger.state)] == ["db"]
+    assert [volume.name for volume in find_unprotected_volumes(ledger.state, 0)] == ["db"]
     loss = estimate_loss_of_node(ledger.state, ledger.state.volumes["db"])
     assert str(node.store) in loss.total_reason
     refused = await backup_harness.run_job("restore")  # it replaces the automatic backup
     assert f"mill volume store {node.store}" in refused.reason
     node.containers.may_finish.set()
     await backup_harness.until(lambda backups: backups.snapshots)
-    assert list(find_unprotected_volumes(ledger.state)) == []
+    assert list(find_unprotected_volumes(ledger.state, 0)) == []
     assert len(list((second / "volumes/db/snapshots").iterdir())) == 1
 
     settings = VolumeBackupSpec(command=("dump",), restore_file="rows", keep=1)
