@@ -61,6 +61,9 @@ def register_host_folder(state: State, command: c.RegisterHostFolder) -> State:
     existing = state.folders.get(folder.name)
     if existing == folder:
         return state
+    if existing and replace(existing, registration=folder.registration) == folder:
+        # Older nodes do not see this difference, so it gets no event.
+        return replace(state, folders=copy_mapping_with_key(state.folders, folder.name, folder))
     if existing is None and len(state.folders) >= MAX_FOLDERS:
         raise CommandRejectedError(
             "cannot register the host directory: the cluster has reached the limit of "

@@ -113,6 +113,8 @@ class HostFolder(ImmutableRecord, frozen=True, kw_only=True, since=6):
     nodes: tuple[str, ...]
     workloads: tuple[str, ...]
     mount: str = ""
+    registration: int = ignorable_by_older_nodes(0)
+    """Grows with each `mill folder set`, which makes the nodes learn the folder's mount again."""
 
 
 class IdempotentRequestRecord(ImmutableRecord, frozen=True):

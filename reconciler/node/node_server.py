@@ -52,6 +52,7 @@ from reconciler.executor.agent.dependency_gate import (
 )
 from reconciler.executor.agent.drift_correction import DriftCorrector
 from reconciler.executor.agent.exec import ExecSessionManager
+from reconciler.executor.agent.folder_mounts import LearnedFolderMounts
 from reconciler.executor.agent.host_directory_mounts import HostDirectoryChecker
 from reconciler.executor.agent.http_error_counts import COUNT_RESPONSES
 from reconciler.executor.agent.logs import LogStore
@@ -125,7 +126,7 @@ from reconciler.executor.storage.image_push import (
 )
 from reconciler.executor.storage.image_store import PushedImageStore
 from reconciler.fsm.secret_encryption import SecretEncryptor, decrypt_latest_secret_version
-from reconciler.fsm.state_records import Secret
+from reconciler.fsm.state_records import HostFolder, Secret
 from reconciler.git.reader.repository_poller import RepositoryPoller
 from reconciler.git.sources.cache_retention import retain_git_caches
 from reconciler.git.sources.hotfix_repositories import HotfixRepositories
@@ -337,6 +338,10 @@ class NodeServer:
             self.resources.list_largest_containers,
         )
         self.images: ClusterImageRegistry | None = None
+        self.folders = HostDirectoryChecker(
+            [self.data, Path(config.run), config.containerd_dir],
+            LearnedFolderMounts(self.data / "folders" / "mounts.json", self._list_own_folders),
+        )
         self.exec_sessions: ExecSessionManager | None = None
         self.piped_commands: BackupCommandRunner | None = None
         self.backup_jobs: BackupJobRunner | None = None
@@ -463,7 +468,7 @@ class NodeServer:
                 tmpfs_dir and tmpfs_dir / "files" / config.name,
                 lease_path_for(self.data / "allocs"),
                 self.network_policy.wait_for_container_firewall_rules,
-                HostDirectoryChecker([self.data, Path(config.run), config.containerd_dir]),
+                self.folders,
                 partial(isolate_for_drill, self.layout, self._is_dns_isolated),
                 lambda: NAME_SERVER_ADDRESS if self.dns.is_current else self.layout.gateway,
                 secrets,
@@ -618,6 +623,7 @@ class NodeServer:
                 partial(persist_node_addresses, ledger, self.config),
                 in_drill=True,
             ),
+            SupervisedLoop("folders", partial(self.folders.learn_mounts, ledger), in_drill=True),
             SupervisedLoop("ports", self.port_monitor.run, in_drill=True),
             SupervisedLoop("log process", self.logs.keep_log_writer_running, in_drill=True),
             SupervisedLoop("log exports", self.log_exports.run, in_drill=False),
@@ -739,6 +745,10 @@ class NodeServer:
                 lambda: self.leadership.agents.all_connections() if self.leadership.agents else (),
             ),
         )
+
+    def _list_own_folders(self) -> list[HostFolder]:
+        folders = self.ledger.state.folders.values()
+        return [folder for folder in folders if self.config.name in folder.nodes]
 
     def _is_dns_isolated(self) -> bool:
         return self.edge is not None and self.edge.is_dns_isolated

@@ -249,8 +249,10 @@ async def test_export_recreates_the_settings_on_an_empty_cluster_and_on_another(
                 await original.check("cluster", "plan", "--check")
                 assert (await empty.apply(text)).code == 0
                 assert await empty.export() == text
-                for field in ("previews", "ui_settings", "folders"):
+                for field in ("previews", "ui_settings"):
                     assert getattr(empty.state, field) == getattr(original.state, field)
+                (copy,), (folder,) = (item.state.folders.values() for item in (empty, original))
+                assert replace(copy, registration=folder.registration) == folder
                 for name, source in original.state.sources.items():
                     assert empty.state.sources[name] == source
             text = text.replace('  object_format = "sha256"\n', "")  # it cannot change

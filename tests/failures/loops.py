@@ -31,7 +31,7 @@ ITEM_KINDS = {
 WITH_RARE_ITEMS = {
     *("previews", "updates", "statuses", "stage traffic", "certificates", "versions", "devices"),
     *("spares", "local restarts", "drift correction", "pruning", "rebuild", "verifications"),
-    *("git caches", "returns", "oom scores"),
+    *("git caches", "returns", "oom scores", "folders"),
 }
 """Loops that contain each item, but have none in that scenario. They fail there only as a whole."""
 

@@ -14,6 +14,7 @@ import reconciler
 from reconciler.node.log_messages import LOG_MESSAGES
 
 SELF_EXPLANATORY_EVENTS = {
+    *("folder_mounts_not_read", "folder_mounts_not_saved"),
     "address_changed",
     "alloc_timed_out",
     "apparmor_profile_not_loaded",

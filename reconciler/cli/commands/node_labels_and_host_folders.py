@@ -90,8 +90,8 @@ def host_folder_command_group() -> None:
     "--mount",
     default="",
     metavar="PATH",
-    help="Mount point that must be mounted before a container may start, such as that of a network "
-    "share",
+    help="Mount point that must be mounted before a container may start (default: the one that "
+    "each node finds the directory on)",
 )
 @pass_settings
 def register_host_folder(
@@ -104,15 +104,15 @@ def register_host_folder(
 ) -> None:
     """Register a host directory, or replace its settings.
 
-    Use --mount for a NAS or a separate disk. Without it, a missing mount looks like an empty
-    directory.
+    Each node learns the mount that holds the directory, and starts no container on it while that
+    mount is missing. Repeat this command if you have removed the mount on purpose.
 
     Arguments:
       NAME: Name that manifests use
       PATH: Absolute path on the nodes
 
     Examples:
-      mill folder set media /mnt/nas/media --nodes node-2,node-3 --mount /mnt/nas --for transcoder
+      mill folder set media /mnt/nas/media --nodes node-2,node-3 --for transcoder
 
     See also:
       docs/reference/placement.md#mount-a-host-directory

@@ -1,7 +1,8 @@
 """Inspect a host directory in a child process, because a dead file server blocks `stat` forever.
 
 Usage: host_directory_inspector.py PATH MOUNT PARENT. Prints one JSON object with the three resolved
-paths, or with `error`. It runs without site-packages, so it imports only the standard library.
+paths and the `holder`, which is the mount that PATH is on, or with `error`. It runs without
+site-packages, so it imports only the standard library.
 """
 
 from __future__ import annotations
@@ -31,12 +32,15 @@ def inspect_directory(path: str, mount: str, parent: str) -> dict[str, str]:
         os.statvfs(f"{path}/.")  # triggers an automount, and asks the server instead of a cache
     except OSError as failure:
         error = f"cannot open {path}: {failure.strerror}"
-    if mount and os.path.realpath(mount) not in list_mount_points():
-        error = f"nothing is mounted at {mount}"
+    points = list_mount_points()
+    if mount and os.path.realpath(mount) not in points:
+        return {"error": f"nothing is mounted at {mount}", "missing": mount}
     if error:
         return {"error": error}
     paths = {"path": path, "mount": mount, "parent": parent}
-    return {key: value and os.path.realpath(value) for key, value in paths.items()}
+    resolved = {key: value and os.path.realpath(value) for key, value in paths.items()}
+    holders = (point for point in points if f"{resolved['path']}/".startswith(f"{point}/"))
+    return resolved | {"holder": max(holders, key=len, default="")}
 
 
 if __name__ == "__main__":

@@ -10,19 +10,25 @@ import json
 import os
 import sys
 from collections.abc import Iterable
+from functools import partial
 from pathlib import Path
 
 from msgspec.structs import replace
 
 from reconciler.executor.agent import host_directory_inspector
 from reconciler.executor.agent.container_runtime_interface import ContainerStartError
+from reconciler.executor.agent.folder_mounts import LearnedFolderMounts
 from reconciler.executor.containerd.oci_runtime_spec import BindMount
 from reconciler.executor.rpc.messages import HostMount
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import HostFolder
 from reconciler.language.host_paths import (
     find_overlapping_directory,
     folder_path_error,
     is_within_directory,
 )
+from reconciler.ledger.replicated_state import Ledger
+from reconciler.util.containment import contain
 from reconciler.util.disposable_processes import start_disposable_process
 
 CHECK_TIMEOUT_S = 10.0
@@ -32,10 +38,17 @@ CHECK_TIMEOUT_S = 10.0
 class HostDirectoryChecker:
     """Validates the host directories that containers mount, and turns them into bind mounts.
 
-    `data_dirs` are mill's own directories, which no mounted directory may overlap.
+    `data_dirs` are mill's own directories, which no mounted directory may overlap. `learned` has
+    the mounts of the folders that name none.
     """
 
-    def __init__(self, data_dirs: Iterable[Path], timeout_s: float = CHECK_TIMEOUT_S) -> None:
+    def __init__(
+        self,
+        data_dirs: Iterable[Path],
+        learned: LearnedFolderMounts,
+        timeout_s: float = CHECK_TIMEOUT_S,
+    ) -> None:
+        self._learned = learned
         self._data_dirs = [os.path.realpath(directory) for directory in data_dirs]
         self._program_dirs = [
             os.path.realpath(sys.prefix),
@@ -63,19 +76,50 @@ class HostDirectoryChecker:
             binds.append(bind)
         return tuple(binds)
 
+    async def learn_mounts(self, ledger: Ledger) -> None:
+        """Learn the mounts of this node's folders, at the start and after each change to them.
+
+        A container's start would be too late: the next one may follow a boot without the mount.
+        """
+        seen: set[HostFolder] = set()
+        while True:
+            state = ledger.state
+            folders = set(self._learned.list_folders())
+            for folder in folders - seen:
+                mount = HostMount(name=folder.name, path="", source=folder.path, mount=folder.mount)
+                # A container's start reports why a folder cannot be used.
+                with contain("folder", folder.name), contextlib.suppress(ContainerStartError):
+                    await self._inspect_and_learn(mount)
+            seen = folders
+            await ledger.wait_until(partial(_have_folders_changed, state))
+
+    async def _inspect_and_learn(self, mount: HostMount) -> dict[str, str]:
+        registration = self._learned.find_registration(mount.source)
+        learned = "" if mount.mount else self._learned.find_mount(mount.source)
+        resolved = await self._inspect(replace(mount, mount=mount.mount or learned))
+        if learned and "missing" in resolved:
+            raise _unusable(
+                mount,
+                f"{resolved['error']}, which held the folder before; mount it, or repeat "
+                f"`mill folder set {mount.name}` if the folder no longer needs that mount",
+            )
+        if "error" in resolved:
+            raise _unusable(mount, resolved["error"])
+        if not mount.mount:
+            self._learned.record(mount.source, resolved["holder"], registration)
+        return resolved
+
     async def _resolve(self, mount: HostMount) -> str:
         if not mount.source:
             raise _unusable(mount, "it is no longer registered for this workload on this node")
-        resolved = await self._inspect(mount)
-        if "error" in resolved:
-            raise _unusable(mount, resolved["error"])
+        resolved = await self._inspect_and_learn(mount)
         path = resolved["path"]
         subject = path if path == mount.source else f"{mount.source} leads to {path}, which"
         if error := folder_path_error(path):
             raise _unusable(mount, f"{subject} {error}")
         if own := find_overlapping_directory(path, [*self._data_dirs, *self._program_dirs]):
             raise _unusable(mount, f"{subject} overlaps mill's own directory {own}")
-        for outer in (resolved["mount"], resolved["parent"]):
+        for outer in (mount.mount and resolved["mount"], resolved["parent"]):
             if outer and not is_within_directory(path, outer):
                 raise _unusable(mount, f"{subject} is outside {outer}")
         return path
@@ -108,6 +152,10 @@ class HostDirectoryChecker:
             raise _unusable(mount, f"its check exited with code {child.returncode}")
         resolved: dict[str, str] = json.loads(stdout)
         return resolved
+
+
+def _have_folders_changed(before: State, after: State) -> bool:
+    return after.folders is not before.folders
 
 
 def _unusable(mount: HostMount, reason: str) -> ContainerStartError:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import msgspec
+from msgspec.structs import replace
 
 from reconciler.api.calls import folders as calls
 from reconciler.api.server import responses
@@ -24,6 +25,7 @@ from reconciler.language.host_paths import folder_path_error, is_within_director
 from reconciler.language.placement_settings import LABEL_RE
 from reconciler.language.shared_limits_and_parsers import NAME_RE
 from reconciler.util.containment import map_contained
+from reconciler.versioned_structs import copy_shared_fields
 
 MAX_NAMES_PER_FOLDER = 256
 
@@ -43,7 +45,10 @@ async def register_host_folder(
     ctx: RequestContext, call: calls.RegisterHostFolder
 ) -> HostFolderResponse:
     """Register a host directory, or replace all its settings."""
-    folder = _validate_folder(call.name, call.body)
+    state = ctx.local_cluster_state
+    # A restored folder has its number from another cluster's log.
+    registration = 1 + max([state.index, *(other.registration for other in state.folders.values())])
+    folder = replace(_validate_folder(call.name, call.body), registration=registration)
     await ctx.server_dependencies.ledger.propose_command(
         RegisterHostFolder(folder, ctx.caller_name)
     )
@@ -69,7 +74,8 @@ async def unregister_host_folder(
 
 def _build_folder_row(state: State, folder: HostFolder) -> HostFolderRow:
     return HostFolderRow(
-        **msgspec.structs.asdict(folder), used_by=workloads_using_host_directory(state, folder.name)
+        **copy_shared_fields(folder, HostFolderRow),
+        used_by=workloads_using_host_directory(state, folder.name),
     )
 
 
