@@ -445,7 +445,9 @@ async def test_every_reading_endpoint_and_page_shows_only_the_lines_that_a_token
         client = projects.cluster.cluster.client(token=tokens[name])
         browser = await sign_in(projects.cluster.cluster, token=tokens[name])
         text = "".join([(await client.get(path)).text for path in sorted(paths)])
-        html = "".join([(await browser.get(page)).text for page in sorted(pages)])
+        responses = [await browser.get(page) for page in sorted(pages)]
+        assert all(response.is_success for response in responses), name
+        html = "".join(response.text for response in responses)
         expected = set(product(("log", "visit", "run", "deploy"), kind.change.split()))
         assert set(re.findall(r"\[(\w+) of ([\w-]+)\]", text)) == expected, name
         shown = set(re.findall(r"\[(\w+) of ([\w-]+)\]", html))

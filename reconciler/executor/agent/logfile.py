@@ -359,7 +359,7 @@ def read_last_lines_including_stderr(directory: Path, count: int) -> list[LogLin
 
     The two streams arrive through separate pipes, so their relative order is not the program's, and
     buffered stdout is often written at exit. Either can push a fatal error out of a plain tail. Up
-    to half of the lines are reserved for stderr. Piped stdout is left out: every token can read
+    to half of the lines are reserved for stderr. Piped stdout is left out: a `read` token sees
     these lines.
     """
     if (directory / PIPED_FILE).exists():
