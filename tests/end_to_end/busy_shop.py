@@ -66,6 +66,7 @@ service "worker" {
   depends_on = ["db"]
   bake    = "100ms"
   folder "mail" { path = "/mail" }
+  strategy = "surge"
 }
 
 task "migrate" {

@@ -269,7 +269,7 @@ def test_named_volume_is_persistent_and_prefixed_with_service_name() -> None:
     ]
 
 
-def test_single_replica_writer_of_shared_volume_uses_recreate_strategy() -> None:
+def test_single_replica_writer_of_shared_volume_stops_first() -> None:
     text = """
         services:
           db: {image: "postgres:16", volumes: ["data:/var/lib/postgresql/data"]}
@@ -285,17 +285,17 @@ def test_single_replica_writer_of_shared_volume_uses_recreate_strategy() -> None
     }
     assert {
         name: (
-            spec.strategy,
+            spec.is_only_writer,
             spec.volumes[0].name,
             spec.volumes[0].shared,
             spec.volumes[0].read_only,
         )
         for name, spec in by_name.items()
     } == {
-        "db": ("recreate", "db-data", True, False),
-        "archive": ("auto", "db-data", True, True),
-        "copy": ("auto", "db-data", True, True),
-        "web": ("auto", "web-media", True, False),
+        "db": (True, "db-data", True, False),
+        "archive": (False, "db-data", True, True),
+        "copy": (False, "db-data", True, True),
+        "web": (False, "web-media", True, False),
     }
 
 

@@ -121,11 +121,11 @@ def test_secret_in_query_string_is_not_written() -> None:
     assert env_as_text(import_service(text))["STORE"] == "s3?user=a&secretKey=<web.password>&b=c"
 
 
-@pytest.mark.parametrize(("mode", "strategy"), [("rw", "recreate"), ("ro", "auto")])
-def test_writer_of_host_folder_never_runs_twice(mode: str, strategy: str) -> None:
+@pytest.mark.parametrize("mode", ["rw", "ro"])
+def test_writer_of_host_folder_never_runs_twice(mode: str) -> None:
     web = import_service(stack(f"web: {{image: shop, volumes: ['/mnt/nas/shop:/data:{mode}']}}"))
     assert web.folders
-    assert web.strategy == strategy
+    assert web.is_only_writer == (mode == "rw")
 
 
 @pytest.mark.parametrize(

@@ -153,7 +153,7 @@ ROWS = {
         "args": Row("image", "services.image", new='args { A = "b" }'),
     },
     "folder": {
-        "path": Row("host_mounts", old='path = "/a"'),
+        "path": Row("host_mounts,alone", old='path = "/a"'),
         "read_only": Row("host_mounts", beside='path = "/a"'),
     },
     "ulimits": dict.fromkeys(ULIMITS_SCHEMA.attributes, Row("ulimits")),

@@ -141,15 +141,6 @@ def mark_shared_volumes(services: list[ImportedService]) -> None:
         shared = [volume for volume in persistent_volumes(service) if "shared" in volume.attributes]
         if service.is_task or service.replicas > 1 or is_global_mode_service(service):
             continue
-        folders = [block for block in service.block.blocks if block.kind == "folder"]
-        if any("read_only" not in mount.attributes for mount in (*shared, *folders)):
-            service.block.attributes["strategy"] = "recreate"
-            service.block.add_comment(
-                "Updates stop the old container before starting the new one, "
-                "because both would write to the volume. If that is safe, as with "
-                'uploads, set strategy = "surge"',
-                "strategy",
-            )
         for block in persistent_volumes(service):
             if service.ports and service.get_yaml_node("build") is not None and not shared:
                 block.add_comment(

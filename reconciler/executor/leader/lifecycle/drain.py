@@ -227,7 +227,7 @@ class DrainController(msgspec.Struct):
             self._capacity_retry_at[alloc.service] = now + CAPACITY_RETRY_DELAY_S
             return False
         self._capacity_retry_at.pop(alloc.service, None)
-        if spec is not None and spec.forbids_concurrent_containers:
+        if spec is not None and (spec.forbids_concurrent_containers or spec.is_only_writer):
             await self._stop(alloc)  # healing then fills the vacant slot on another node
             return True
         await self.ledger.propose_command(

@@ -55,7 +55,8 @@ class ReplicaEvictor(msgspec.Struct):
             return None
         # A stopping allocation keeps its slot until its node confirms that the container is gone.
         exit_code = report.exit_code if report else None
-        needs_proof = spec.forbids_concurrent_containers and exit_code is None
+        runs_alone = spec.forbids_concurrent_containers or spec.is_only_writer
+        needs_proof = runs_alone and exit_code is None
         if needs_proof and agents.has_failed_runtime(alloc.node):
             return None  # The node cannot confirm a stop, and the replica may still recover.
         return c.SetAllocStatus(
