@@ -104,7 +104,7 @@ async def test_github_workflows_count_with_their_newest_run(forge: FakeForge) ->
         actions_record(2, "Lint", None),
     ]
     assert await read(forge, "CI", "lint.yml") == {"CI": "passed", "lint.yml": "pending"}
-    assert not any("/3/jobs" in path for path in forge.reads)
+    assert not any("/1/jobs" in path for path in forge.reads)
     forge.jobs[1] = [actions_record(10, "unit", "failure")]
     forge.jobs[3] = [
         actions_record(30, "unit", "success"),

@@ -8,6 +8,7 @@ import pytest
 
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import ReleaseGates
+from reconciler.git.forges import check_poller
 from reconciler.git.forges.check_matching import (
     MANUAL_RANK,
     PUSH_RANK,
@@ -18,6 +19,7 @@ from reconciler.git.forges.check_matching import (
     decide_workflow_outcomes,
 )
 from reconciler.git.forges.forge_checks import CheckResults, WorkflowResult
+from reconciler.git.forges.skipped_jobs import SkippedJobTracker
 from reconciler.git.forges.workflow_files import may_have_workflow
 from reconciler.git.sources.release_gate_decisions import MAX_EARLIER_COMMITS
 from reconciler.git.sources.workflow_history import order_earlier_commits
@@ -25,6 +27,7 @@ from tests.git.git_fixtures import GitServer, GitWorkTree, git
 from tests.git.helpers import set_gates, wait_until_gated
 from tests.git.leader_harness import LeaderHarness
 from tests.support.fake_forge import FakeForge
+from tests.support.wait import wait_until
 
 CHECKS = ReleaseGates(checks=("test",))
 AT_BOTH_FORGES = pytest.mark.parametrize("shop", ["github", "gitea"], indirect=True)
@@ -66,6 +69,13 @@ class Monorepo:
         for name, result in results.items():
             self.forge.report_workflow(commit, name, "test", result)
 
+    def push_jobs(self, **jobs: str) -> str:
+        """Push a commit for which the workflow `api` has these jobs."""
+        commit = self.commit()
+        self.forge.report_jobs(commit, "api", jobs)
+        git(self.repository.directory, "branch", "-f", "main")
+        return commit
+
     async def expect_deploys(self, *commits: str) -> None:
         await self.leader.wait_until(lambda _: self.leader.app_source.applied == commits[-1])
         assert self.leader.executor.requested_commits == [self.first, *commits]
@@ -78,8 +88,10 @@ async def shop(
     repository: GitWorkTree,
     forge: FakeForge,
     server: GitServer,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> Monorepo:
     """Return a monorepo whose first deploy has followed a failure."""
+    monkeypatch.setattr(check_poller, "RUN_CREATION_S", 0.01)
     forge.kind = getattr(request, "param", "github")
     shop = Monorepo(leader, repository, forge)
     repository.commit({f".{forge.kind}/workflows/{name}.yml": "" for name in ("web", "api")})
@@ -192,6 +204,84 @@ async def test_polls_and_plans_read_each_of_the_last_passed_commits_once(shop: M
     await shop.leader.sources.requests.get_sync("app").read_next_commit()
     reads = [sum(f"{commit}/statuses" in path for path in shop.forge.reads) for commit in commits]
     assert reads == [0, 0] + [1] * MAX_EARLIER_COMMITS
+
+
+@pytest.mark.slow
+@AT_BOTH_FORGES
+@pytest.mark.parametrize(
+    ("required", "summary", "way_out"),
+    [("api", "success", "fix"), ("test", "failure", "rerun"), ("test", "skipped", "removal")],
+)
+async def test_failed_job_blocks_while_later_runs_skip_it(
+    shop: Monorepo, required: str, summary: str, way_out: str
+):
+    await set_gates(shop.leader, ReleaseGates(checks=(required,)))
+    bad = shop.push_jobs(front="skipped", back="failure", test=summary)
+    for _ in range(2):
+        head = shop.push_jobs(front="success", back="skipped", test="success")
+        await wait_until_gated(
+            shop.leader,
+            head,
+            f"job back (skipped since) in workflow api.yml of the earlier commit {bad[:7]} failed",
+        )
+    if way_out == "rerun":
+        shop.forge.report_jobs(bad, "api", {"back": "success", "test": "success"})
+        shop.leader.sources.requests.get_sync("app").request_sync()
+    elif way_out == "fix":
+        head = shop.push_jobs(front="skipped", back="success", test="success")
+    else:
+        head = shop.push_jobs(front="success", test="success")
+    await shop.expect_deploys(head)
+
+
+@pytest.mark.slow
+@AT_BOTH_FORGES
+async def test_skipped_job_is_awaited_but_an_optional_failure_blocks_nothing(shop: Monorepo):
+    await set_gates(shop.leader, ReleaseGates(checks=("test",), approval=True))
+    shop.push_jobs(lint="failure", back="skipped", test="success")
+    slow = shop.push_jobs(lint="skipped", back="pending", test="pending")
+    head = shop.push_jobs(lint="skipped", back="skipped", test="success")
+    await set_gates(shop.leader, ReleaseGates(checks=("test",)))
+    await shop.leader.wait_until(lambda _: shop.leader.app_source.applied != shop.first)
+    await wait_until_gated(shop.leader, head, f"{slow[:7]} is pending")
+    shop.forge.report_jobs(slow, "api", {"lint": "skipped", "back": "success", "test": "success"})
+    await shop.leader.wait_until(lambda _: shop.leader.app_source.applied == head)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("shop", ["gitea"], indirect=True)
+async def test_run_that_gitea_creates_after_a_passed_one_closes_the_gate(
+    shop: Monorepo, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr(check_poller, "RUN_CREATION_S", 2.0)
+    head = shop.push(web="success")
+    await wait_until(lambda: any(f"head_sha={head}" in path for path in shop.forge.reads))
+    shop.report(head, api="failure")
+    await wait_until_gated(shop.leader, head, "test failed")
+    assert shop.leader.executor.requested_commits == [shop.first]
+
+
+@pytest.mark.parametrize(
+    ("failed", "later_runs", "blocks"),
+    [
+        ("test (3.12)", [("test", "skipped", "passed")], True),
+        ("test (3.12)", [("test (${{ matrix.python }})", "skipped", "passed")], True),
+        ("api / test", [("api", "skipped", "passed")], True),
+        ("[api] test", [("[api] test", "skipped", "passed")], True),
+        ("api / test", [("test", "skipped", "passed")], False),
+        ("test-api", [("test", "skipped", "passed")], False),
+        ("test (3.12)", [("test (3.13)", "skipped", "passed")], False),
+        ("test", [("test", "skipped", "passed"), ("changes", "failed", "failed")], True),
+        ("test", [("test", "skipped", "passed"), ("other", "passed", "passed")], False),
+        ("test", [("test", "skipped", "passed"), ("test", "passed", "failed")], False),
+    ],
+)
+def test_job_counts_as_skipped_under_its_unexpanded_name(failed, later_runs, blocks):
+    tracker = SkippedJobTracker()
+    for name, outcome, workflow_outcome in later_runs:
+        tracker.add(CheckReport([job(name, outcome)], []), {"api.yml": workflow_outcome})
+    earlier = [job(failed, "failed"), job(failed, "failed", workflow="web.yml")]
+    assert tracker.list_last_results(CheckReport(earlier, [])) == earlier[:blocks]
 
 
 def job(name, outcome, rank=PUSH_RANK, workflow="api.yml"):

@@ -6,12 +6,15 @@ import json
 import re
 import threading
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from urllib.parse import parse_qs, urlsplit
 
 from tests.support.simulated_ci import SimulatedCi
+
+_RUN_STATE_RANKS = {"pending": 0, "success": 2, "skipped": 3}
+"""A run has the state of its job with the lowest rank. Failures have rank 1."""
 
 
 class FakeForge(ThreadingHTTPServer):
@@ -64,12 +67,20 @@ class FakeForge(ThreadingHTTPServer):
 
     def report_workflow(self, commit: str, name: str, job: str, state: str) -> None:
         """Add the run of a workflow with one job, for a push to main."""
+        self.report_jobs(commit, name, {job: state})
+
+    def report_jobs(self, commit: str, name: str, jobs: Mapping[str, str]) -> None:
+        """Add the run of a workflow, for a push to main. `jobs` has the state of each job."""
         number = len(self.jobs) + 1
         link = f"/actions/runs/{number}"
-        result: dict[str, object] = {"id": number, "status": "in_progress"}
-        if state != "pending":
-            result |= {"status": "completed", "conclusion": state}
-        self.jobs[number] = [result | {"name": job}]
+
+        def describe(state: str) -> dict[str, object]:
+            if state == "pending":
+                return {"id": number, "status": "in_progress"}
+            return {"id": number, "status": "completed", "conclusion": state}
+
+        result = describe(min(jobs.values(), key=lambda state: _RUN_STATE_RANKS.get(state, 1)))
+        self.jobs[number] = [describe(state) | {"name": job} for job, state in jobs.items()]
         path = (
             f"{name}.yml@refs/heads/main"
             if self.kind == "gitea"
@@ -78,13 +89,14 @@ class FakeForge(ThreadingHTTPServer):
         run = {"name": name, "path": path, "event": "push", "head_branch": "main", "html_url": link}
         self.workflow_runs.setdefault(commit, []).append(result | run)
         if self.kind == "gitea":
-            self.job_statuses.setdefault(commit, []).append(
+            self.job_statuses.setdefault(commit, []).extend(
                 {
                     "id": number,
                     "context": f"{name} / {job} (push)",
                     "status": state,
                     "target_url": link,
                 }
+                for job, state in jobs.items()
             )
 
     def list_statuses(self, commit: str) -> list[dict[str, object]]:

@@ -104,6 +104,8 @@ class CheckReport(NamedTuple):
     lists_workflows: bool = False
     was_pushed_to_ref: bool = False
     """A listed run shows that the commit was the head of a push to the followed branch or tag."""
+    runs: frozenset[str] | None = None
+    """Identifies the runs, if the forge creates those of one push one after another."""
 
 
 def parse_outcome(state: str | None) -> CheckOutcome:

@@ -23,6 +23,9 @@ IDLE_INTERVAL_RATIO, MAX_IDLE_INTERVAL_S = 0.5, 600.0
 """The same for an earlier commit whose checks are not running. One push can bring dozens."""
 MAX_RATE_LIMIT_WAIT_S = 3600.0
 MAX_CACHED_COMMITS = 128
+RUN_CREATION_S = 5.0
+"""How long a commit's list of runs must stay the same. Gitea and Forgejo create the runs of a push
+one after another, so a fast one may pass before the next exists."""
 
 ReadChecks = Callable[
     [Source, str, Sequence[str], str], Awaitable[CheckResults | ChecksUnavailable]
@@ -31,11 +34,20 @@ ReadChecks = Callable[
 
 
 class _CheckReading(NamedTuple):
-    """The last result for a commit, and when the commit was first and last checked."""
+    """The last result for a commit, and when the commit was first and last checked.
+
+    `same_runs_since` is the end of the first read that listed the result's runs.
+    """
 
     result: CheckResults | ChecksUnavailable
     first_at: float
     last_at: float
+    same_runs_since: float
+
+    @property
+    def may_lack_runs(self) -> bool:
+        is_settled = self.last_at - self.same_runs_since >= RUN_CREATION_S
+        return _get_runs(self.result) is not None and not is_settled
 
 
 class CheckPoller:
@@ -85,13 +97,32 @@ class CheckPoller:
         result = await self._read_checks(source, commit, source.gates.checks, token)
         self._read_in_this_poll.add(commit)
         self._readings.pop(commit, None)
-        self._readings[commit] = _CheckReading(result, last.first_at if last else now, now)
+        since = asyncio.get_running_loop().time()
+        if last and _get_runs(last.result) == _get_runs(result):
+            since = last.same_runs_since
+        self._readings[commit] = _CheckReading(result, last.first_at if last else now, now, since)
         if len(self._readings) > MAX_CACHED_COMMITS:
             del self._readings[next(iter(self._readings))]
         if isinstance(result, ChecksUnavailable) and result.retry_after_s:
             self._rate_limit = result
             self._rate_limited_until = now + min(result.retry_after_s, MAX_RATE_LIMIT_WAIT_S)
         return result
+
+    async def confirm_runs(self, source: Source, commit: str) -> bool:
+        """Read a commit, if necessary twice, and return False if its runs are still appearing."""
+        await self.read(source, commit, must_be_current=True)
+        reading = self._readings.get(commit)
+        if reading and reading.may_lack_runs:
+            waited_s = asyncio.get_running_loop().time() - reading.same_runs_since
+            await asyncio.sleep(RUN_CREATION_S - waited_s + 0.01)  # a timer may fire slightly early
+            self._read_in_this_poll.discard(commit)
+            await self.read(source, commit, must_be_current=True)
+            reading = self._readings.get(commit)
+        return not (reading and reading.may_lack_runs)
+
+
+def _get_runs(result: CheckResults | ChecksUnavailable) -> frozenset[str] | None:
+    return result.report.runs if isinstance(result, CheckResults) and result.report else None
 
 
 def _is_due(reading: _CheckReading, now: float, *, is_newest: bool) -> bool:

@@ -178,7 +178,10 @@ async def read_gitea_checks(
                 if (run.file_name, job) not in replaced
             ]
     was_pushed = any(run.ref == ref.name for run in pushes)
-    return CheckReport(checks, [], lists_workflows=True, was_pushed_to_ref=was_pushed)
+    # Only the statuses' links show the runs of a version that lists none.
+    linked_runs = (f"number {_find_run_number(status.target_url)}" for status in statuses)
+    run_ids = frozenset([str(run.id) for run in runs] or linked_runs)
+    return CheckReport(checks, [], lists_workflows=True, was_pushed_to_ref=was_pushed, runs=run_ids)
 
 
 def _build_job_check(

@@ -147,6 +147,13 @@ async def read_github_checks(
         await _read_jobs(
             api, commit, run, rank, titles.get(run.workflow_id, run.name or ""), report
         )
+    # A required workflow may have passed by skipping a job that failed on an earlier commit.
+    for rank, run in counted:
+        names = (run.file_name, run.name or "", titles.get(run.workflow_id, ""))
+        if (rank, run) not in with_jobs and not set(names).isdisjoint(required):
+            path = f"actions/runs/{run.id}/jobs"
+            jobs = await api.read_optional_list(path, _Result, "jobs", filter="latest")
+            report.checks.extend(_build_job_check(job, rank, names, run) for job in jobs or ())
     # The other runs cannot open the gate, but they tell why a job has no result.
     others = {run.workflow: run for run in runs if ref.rank_run(run.event, run.head_branch) is None}
     for run in list(others.values())[:MAX_UNCOUNTED_WORKFLOWS]:

@@ -427,7 +427,9 @@ class ReleaseGateEvaluator:
         ):
             return None
         promotion = self._promotion if gates.after or gates.checks else CommitPromotionCandidate()
-        checks = await self._read_checks(source, commit, promotion) if gates.checks else None
+        checks = None
+        if gates.checks:
+            checks = await self._read_checks(source, commit, promotion, is_dry_run=is_dry_run)
         # Reading the checks took time, so use the current approvals and the current time.
         state = self._ledger.state
         current = state.sources.get(source.name)
@@ -442,16 +444,25 @@ class ReleaseGateEvaluator:
         return verdict
 
     async def _read_checks(
-        self, source: Source, commit: CommitManifests, promotion: CommitPromotionCandidate
+        self,
+        source: Source,
+        commit: CommitManifests,
+        promotion: CommitPromotionCandidate,
+        *,
+        is_dry_run: bool,
     ) -> CheckResults | ChecksUnavailable:
         """Read a commit's checks, or return a recent result if that keeps the commit waiting."""
         checks = await self._read_results(source, commit.sha, promotion.branch_head)
         state = self._ledger.state
         now_ms = self._ledger.clock.wall_ms()
-        if evaluate_gates(state, source, commit, now_ms, promotion, checks).is_open:
-            return await self._read_results(
-                source, commit.sha, promotion.branch_head, must_be_current=True
-            )
+        if not evaluate_gates(state, source, commit, now_ms, promotion, checks).is_open:
+            return checks
+        has_all_runs = is_dry_run or await self._checks.confirm_runs(source, commit.sha)
+        checks = await self._read_results(
+            source, commit.sha, promotion.branch_head, must_be_current=True
+        )
+        if not has_all_runs and isinstance(checks, CheckResults) and checks.have_passed:
+            return ChecksUnavailable("the forge is still creating the commit's runs")
         return checks
 
     async def _read_results(

@@ -1,7 +1,7 @@
-"""Find the workflows that have not passed since a source's running commit.
+"""Find the workflows and jobs that have not passed since a source's running commit.
 
-With path filters, a workflow runs only for the commits that change its files. A later commit still
-contains the code on which the workflow failed.
+With path filters, a workflow or job runs only for the commits that change its files. A later commit
+still contains the code on which it failed.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from reconciler.fsm.state_records import Source
 from reconciler.git.forges.check_matching import CheckOutcome, decide_workflow_outcomes
 from reconciler.git.forges.check_poller import MAX_CACHED_COMMITS, CheckPoller
 from reconciler.git.forges.forge_checks import CheckResults, ChecksUnavailable, WorkflowResult
+from reconciler.git.forges.skipped_jobs import SkippedJobTracker
 from reconciler.git.forges.workflow_files import WORKFLOW_DIRECTORIES, may_have_workflow
 from reconciler.git.reader.reader_messages import RepositoryUnreachable
 from reconciler.git.sources.release_gate_decisions import MAX_EARLIER_COMMITS
@@ -61,7 +62,9 @@ class WorkflowHistory:
             return ChecksUnavailable(commits.reason)
         own = _decide_outcomes(results, results)
         decided = {workflow for workflow, outcome in own.items() if outcome == "passed"}
-        unpassed = []
+        jobs = SkippedJobTracker()
+        jobs.add(results.report, own)
+        unpassed: list[WorkflowResult] = []
         for sha in commits:
             earlier = await self._checks.read(source, sha, is_newest=False)
             if isinstance(earlier, ChecksUnavailable):
@@ -69,12 +72,22 @@ class WorkflowHistory:
             was_pushed = earlier.report is not None and earlier.report.was_pushed_to_ref
             if sha not in first_parents and not was_pushed:
                 continue  # its results may be those of a feature branch
-            if decided.issuperset(_decide_outcomes(earlier, results)):
-                continue
-            earlier = await read(sha)
-            if isinstance(earlier, ChecksUnavailable):
-                return earlier
-            for workflow, outcome in sorted(_decide_outcomes(earlier, results).items()):
+            if not decided.issuperset(_decide_outcomes(earlier, results)) or (
+                earlier.report and jobs.list_last_results(earlier.report)
+            ):
+                earlier = await read(sha)
+                if isinstance(earlier, ChecksUnavailable):
+                    return earlier
+            outcomes = _decide_outcomes(earlier, results)
+            if earlier.report:
+                unpassed += (
+                    WorkflowResult(job.workflow, sha, job.outcome, job.names[0])
+                    for job in jobs.list_last_results(earlier.report)
+                    if job.outcome in ("failed", "pending")
+                    and outcomes.get(job.workflow, "passed") != "passed"
+                )
+                jobs.add(earlier.report, outcomes)
+            for workflow, outcome in sorted(outcomes.items()):
                 if workflow not in decided and outcome != "passed":
                     unpassed.append(WorkflowResult(workflow, sha, outcome))
                 decided.add(workflow)
