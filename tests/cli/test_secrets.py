@@ -60,9 +60,19 @@ async def test_multiline_secret_round_trips_unchanged(mill: CliRunner) -> None:
     assert (await mill.run_async("secret", "get", "key")).out == key
 
 
-async def test_empty_secret_is_set_with_a_warning(mill: CliRunner) -> None:
-    result = await mill.run_async("secret", "set", "db", stdin=b"")
-    assert (result.code, result.err) == (0, "warning: the value of db is empty\n")
+@pytest.mark.parametrize(("words", "stdin"), [((), b""), ((), b"\n"), ((), b" \n\n"), (("",), b"")])
+async def test_empty_value_replaces_another_only_if_that_is_allowed(
+    mill: CliRunner, words: tuple[str, ...], stdin: bytes
+) -> None:
+    for _ in range(2):  # a script may create an empty secret, and run again
+        assert (await mill.run_async("secret", "set", "db", *words, stdin=stdin)).code == 0
+    await mill.run_async("secret", "set", "db", "key")
+    refused = await mill.run_async("secret", "set", "db", *words, stdin=stdin)
+    assert refused.code
+    assert "mill secret set db '' --allow-empty" in refused.err
+    assert (await mill.run_async("secret", "get", "db")).out == "key\n"
+    await mill.run_async("secret", "set", "db", *words, "--allow-empty", stdin=stdin)
+    assert not (await mill.run_async("secret", "get", "db")).out.strip()
 
 
 async def test_secret_that_a_service_uses_cannot_be_deleted(

@@ -50,9 +50,16 @@ def secret_command_group() -> None:
     help="Image registry host to which this secret may be sent as a login (`registry_auth`); if no "
     "secret value is given, the current value is kept",
 )
+@click.option(
+    "--allow-empty", is_flag=True, help="Replace the secret's value even with an empty one"
+)
 @pass_settings
 def set_secret(
-    settings: CliSettings, name: str, value: str | None, registries: tuple[str, ...]
+    settings: CliSettings,
+    name: str,
+    value: str | None,
+    registries: tuple[str, ...],
+    allow_empty: bool,
 ) -> None:
     """Create or update a secret.
 
@@ -69,7 +76,7 @@ def set_secret(
     """
     _check_secret_name(name)
     new_value: str | None
-    if registries and value is None and _secret_exists(settings, name):
+    if registries and value is None and not allow_empty and _secret_exists(settings, name):
         # Only the registries may be changing: do not prompt, and keep the value if stdin is empty.
         new_value = (None if sys.stdin.isatty() else _read_secret_value(name, settings)) or None
     elif value is None or value == "-":
@@ -79,15 +86,18 @@ def set_secret(
         _warn_if_stripped(() if new_value == value else ("its final carriage return",), settings)
     send_call_and_print_result(
         settings,
-        SetSecret(name, SetSecretRequest(UNSET if new_value is None else new_value, registries)),
+        SetSecret(
+            name,
+            SetSecretRequest(
+                UNSET if new_value is None else new_value, registries, allow_empty or UNSET
+            ),
+        ),
         lambda response: (
             f"{response.name}: set (version {response.version})"
             if new_value is not None
             else f"{response.name}: may be sent to {', '.join(registries)}"
         ),
     )
-    if new_value == "":  # likely a missing file, or a command that failed before the pipe
-        warn(f"the value of {name} is empty", settings)
 
 
 @secret_command_group.command("get")
