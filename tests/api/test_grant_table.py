@@ -126,8 +126,8 @@ REFUSED = """
     RestoreLostVolume RestoreVolume RevokeToken RevokeUser RollbackServiceWithData
     RotateWebhookSecret SendTestNotification SetAccessRule SetBackupStore SetGates SetPreviews
     SetRegistryMirrors SetSecret SetUiSettings ShowBackupStorePassword ShowRebuild ShowSecret
-    SilenceAlarm SuspendSource UndrainNode UnlabelNode UnregisterHostFolder UnsetBackupStore
-    VerifyVolumeBackup
+    ShowPreviewCandidate SilenceAlarm SuspendSource UndrainNode UnlabelNode UnregisterHostFolder
+    UnsetBackupStore VerifyVolumeBackup
 """
 """The calls that no grant may make."""
 

@@ -101,7 +101,7 @@ async def test_push_to_any_branch_triggers_a_poll_if_previews_are_enabled(
 
 
 @pytest.mark.usefixtures("shop_source")
-async def test_pull_request_is_approved_at_its_current_commit(
+async def test_pull_request_is_approved_only_at_its_named_current_commit(
     cluster: ApiTestCluster, api: httpx.AsyncClient
 ) -> None:
     allow = "/v1/sources/shop/allow?ref="
@@ -117,8 +117,13 @@ async def test_pull_request_is_approved_at_its_current_commit(
             Preview(parent_source="shop", ref="refs/pull/12/head", slug="pr-12"),
         )
     )
-    for ref_text in ("12&commit=aaaaaaa", "%2312", "!12", "https://git.test/shop/pull/12/files"):
-        assert (await api.post(f"{allow}{ref_text}")).status_code == 200, ref_text
+    for query in ("12", "12&commit=a"):
+        unnamed = await api.post(f"{allow}{query}")
+        assert (unnamed.status_code, f"--commit {'a' * 40}" in unnamed.text) == (422, True)
+    assert (await api.get(f"{allow}12")).json()["commit"] == "a" * 40
+    assert not leader.state.previews["shop"].decisions
+    for ref_text in ("12", "%2312", "!12", "https://git.test/shop/pull/12/files"):
+        assert (await api.post(f"{allow}{ref_text}&commit=aaaaaaa")).status_code == 200, ref_text
     (approval,) = leader.state.previews["shop"].decisions
     assert (approval.ref, approval.commit, approval.allows) == ("refs/pull/12/head", "a" * 40, True)
     assert set(leader.sources.synced) == {("shop-pr-12", SyncOptions(forced=True))}, (

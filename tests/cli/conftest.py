@@ -37,10 +37,14 @@ class CliRunner:
     monkeypatch: pytest.MonkeyPatch
     work_dir: Path
     address: str = ""
+    has_terminal: bool = False
 
     def __call__(self, *arguments: str, stdin: bytes = b"") -> CliResult:
         self.capsys.readouterr()
         self.monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO(stdin)))
+        if self.has_terminal:
+            self.monkeypatch.setattr("sys.stdin.isatty", lambda: True)
+            self.monkeypatch.setattr("sys.stderr.isatty", lambda: True)
         connection_args = (
             ("--address", self.address, "--token", TOKENS["admin"]) if self.address else ()
         )

@@ -86,3 +86,19 @@ async def test_forge_url_may_differ_from_the_repository_address(
         "git", "add", "b", "https://git.test/app.git", "--forge-url", "x"
     )
     assert (without_token.code, "--forge-token" in without_token.err) == (2, True)
+
+
+async def test_fork_is_allowed_only_for_a_named_or_confirmed_commit(
+    mill: CliRunner, cluster: ApiTestCluster
+) -> None:
+    await mill.run_async("git", "add", "shop", "https://github.com/team/shop.git")
+    await mill.run_async("git", "previews", "shop", "--host", "*.preview.example.com")
+    allow = ("git", "allow", "shop", "12")
+    assert f"--commit {'a' * 40}" in (await mill.run_async(*allow, stdin=b"y\n")).err
+    mill.has_terminal = True
+    declined = await mill.run_async(*allow, stdin=b"n\n")
+    assert f"https://github.com/team/shop/commit/{'a' * 40}" in declined.out + declined.err
+    assert not cluster.nodes[0].state.previews["shop"].decisions
+    assert (await mill.run_async(*allow, stdin=b"y\n")).code == 0
+    (approval,) = cluster.nodes[0].state.previews["shop"].decisions
+    assert approval.commit == "a" * 40

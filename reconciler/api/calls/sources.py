@@ -14,6 +14,7 @@ from reconciler.api.types.sources import (
     AddSourceRequest,
     ConfigurePreviewsRequest,
     GitSourceResponse,
+    PreviewCandidateResponse,
     SourceList,
     WebhookAcceptedResponse,
     WebhookSecretResponse,
@@ -199,10 +200,21 @@ class DisablePreviews(Call[GitSourceResponse], frozen=True):
     name: str
 
 
+class ShowPreviewCandidate(Call[PreviewCandidateResponse], frozen=True):
+    """Get the current commit of a pull request, to review it."""
+
+    route = Route("GET", "/v1/sources/{name}/allow", role="deploy", served_by="lead")
+    name: str
+    ref: Annotated[str, Query("Pull request number or branch name")] = ""
+
+
 class AllowPreview(Call[GitSourceResponse], frozen=True):
     """Allow a preview of the current commit of a pull request."""
 
     route = Route("POST", "/v1/sources/{name}/allow", role="deploy")
     name: str
     ref: Annotated[str, Query("Pull request number or branch name")] = ""
-    commit: Annotated[str, Query("Reject the request unless the ref is still at this commit")] = ""
+    commit: Annotated[
+        str,
+        Query("Reject the request unless the ref is still at this commit; a pull request needs it"),
+    ] = ""

@@ -34,6 +34,7 @@ _ACTION_PHRASES = {
     "POST /v1/sources/{name}/resume": "resume a source",
     "PUT /v1/sources/{name}/previews": "configure previews",
     "DELETE /v1/sources/{name}/previews": "turn off previews",
+    "GET /v1/sources/{name}/allow": "allow a preview",
     "POST /v1/sources/{name}/allow": "allow a preview",
     "POST /v1/hotfixes/{service}/discard": "discard a hotfix",
     "POST /v1/hotfixes/{service}/resolve": "resolve a hotfix",

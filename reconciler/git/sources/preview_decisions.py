@@ -349,7 +349,8 @@ def reject_unapproved_commit(state: State, source: Source, poll_result: PollResu
     return CommitRejected(
         f"{git_ref_display_name(preview.ref)} has a new commit, "
         f"{poll_result.sha[:SHORT_COMMIT_CHARS]}, which needs approval; "
-        f"review it, then run: mill git allow {preview.parent_source} {preview.ref.split('/')[2]}",
+        f"review it, then run: mill git allow {preview.parent_source} {preview.ref.split('/')[2]} "
+        f"--commit {poll_result.sha}",
         poll_result.sha,
     )
 

@@ -18,11 +18,16 @@ from reconciler.api.server.handlers.sources.passwords import (
 )
 from reconciler.api.server.lookups import require_source
 from reconciler.api.server.views.sources import build_git_source_response
-from reconciler.api.types.sources import ConfigurePreviewsRequest, GitSourceResponse
+from reconciler.api.types.sources import (
+    ConfigurePreviewsRequest,
+    GitSourceResponse,
+    PreviewCandidateResponse,
+)
 from reconciler.errors import Conflict, NotFound, Unprocessable
 from reconciler.fsm.apply_sources import (
     BRANCH_PREFIX,
     PULL_REQUEST_PREFIXES,
+    SHORT_COMMIT_CHARS,
     git_ref_display_name,
     is_preview,
     is_pull_request_ref,
@@ -32,6 +37,7 @@ from reconciler.fsm.source_passwords import RoutePassword
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import PreviewSettings, Source
 from reconciler.git.branch_patterns import complete_branch_patterns
+from reconciler.git.forges.forge_links import find_forge_links
 from reconciler.git.repository_url import HEAD, validate_branch_name
 from reconciler.git.sources.preview_decisions import RefWithHeadCommit, explain_missing_preview
 from reconciler.language.routes import normalize_host
@@ -88,18 +94,13 @@ async def disable_previews(ctx: RequestContext, call: calls.DisablePreviews) -> 
     return build_git_source_response(ctx, ctx.local_cluster_state, source.name)
 
 
-async def allow_preview(ctx: RequestContext, call: calls.AllowPreview) -> GitSourceResponse:
-    """Allow a preview of a pull request at its current commit, or of a branch whose preview was
-    removed.
-    """
-    source = require_source(ctx.local_cluster_state, call.name)
+async def _resolve_ref(ctx: RequestContext, source: Source, ref_name: str) -> tuple[str, str]:
+    """Return the full ref of a pull request or branch, and its current commit."""
     if source.name not in ctx.local_cluster_state.previews:
         raise Unprocessable(
             f"previews are not enabled for source {source.name}",
             hint=f"enable them with: mill git previews {source.name} --host HOST",
         )
-    ref_name = call.ref
-    commit = call.commit.lower()
     if not ref_name:
         raise Unprocessable(
             "cannot allow a preview: no pull request or branch was given",
@@ -116,14 +117,46 @@ async def allow_preview(ctx: RequestContext, call: calls.AllowPreview) -> GitSou
     if not matched_ref:
         kind = "pull request" if is_pull_request_ref(refs[0]) else "branch"
         raise NotFound(f"{kind} {ref_name[:80]} not found in the repository")
-    if not commits[matched_ref].startswith(commit):
+    return matched_ref, commits[matched_ref]
+
+
+async def show_preview_candidate(
+    ctx: RequestContext, call: calls.ShowPreviewCandidate
+) -> PreviewCandidateResponse:
+    """Return the commit that `allow_preview` would allow now."""
+    state = await ctx.read_cluster_state()
+    source = require_source(state, call.name)
+    ref, head = await _resolve_ref(ctx, source, call.ref)
+    return PreviewCandidateResponse(
+        index=state.index,
+        commit=head,
+        url=find_forge_links(source).format_commit_url(head),
+        is_pull_request=is_pull_request_ref(ref),
+    )
+
+
+async def allow_preview(ctx: RequestContext, call: calls.AllowPreview) -> GitSourceResponse:
+    """Allow a preview of a pull request at the named commit, or of a branch whose preview was
+    removed.
+    """
+    source = require_source(ctx.local_cluster_state, call.name)
+    matched_ref, head = await _resolve_ref(ctx, source, call.ref)
+    commit = call.commit.lower()
+    # Its author may push at any time, so only the commit shows which code was reviewed.
+    if is_pull_request_ref(matched_ref) and len(commit) < SHORT_COMMIT_CHARS:
+        raise Unprocessable(
+            f"cannot allow {git_ref_display_name(matched_ref)}: the commit that you reviewed is "
+            f"required, with at least {SHORT_COMMIT_CHARS} digits",
+            hint=f"review its current commit, then run: mill git allow {source.name} "
+            f"{matched_ref.split('/')[2]} --commit {head}",
+        )
+    if not head.startswith(commit):
         raise Conflict(
-            f"{git_ref_display_name(matched_ref)} is now at commit {commits[matched_ref]}, not at "
-            f"{commit[:64]}",
+            f"{git_ref_display_name(matched_ref)} is now at commit {head}, not at {commit[:64]}",
             hint="review the new commits, then allow the latest one",
         )
     await ctx.server_dependencies.ledger.propose_command(
-        RecordPreviewDecision(source.name, matched_ref, commits[matched_ref], True)
+        RecordPreviewDecision(source.name, matched_ref, head, True)
     )
     state = ctx.local_cluster_state
     running = [
@@ -134,7 +167,7 @@ async def allow_preview(ctx: RequestContext, call: calls.AllowPreview) -> GitSou
     obstacle = ""
     if not running and source.name in state.previews:
         now_ms = ctx.server_dependencies.clock.wall_ms()
-        tip = RefWithHeadCommit(matched_ref, commits[matched_ref], now_ms)
+        tip = RefWithHeadCommit(matched_ref, head, now_ms)
         obstacle = explain_missing_preview(state, source, tip, now_ms)
     for name in running:
         await ctx.server_dependencies.sources.sync(name, SyncOptions(forced=True))
@@ -208,5 +241,6 @@ def _validate_preview_settings(
 CALLS = bind(
     calls.SetPreviews.handled_by(set_previews),
     calls.DisablePreviews.handled_by(disable_previews),
+    calls.ShowPreviewCandidate.handled_by(show_preview_candidate),
     calls.AllowPreview.handled_by(allow_preview),
 )
