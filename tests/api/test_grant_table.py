@@ -119,7 +119,8 @@ OWN_CREDENTIALS = "JoinNode ReceiveWebhook RedeemLoginCode"
 REFUSED = """
     AddSource AllowPreview ApplyClusterFile AssignSecretToSource BackUpVolume CancelVolumeWork
     ChangeSource ConfigureAcme ConfigureEncryption CreateToken DeleteSecret DeleteVolume
-    DeployCommitPreview DisableAcme DisablePreviews DownloadClusterBackup DrainNode FinishRestore
+    DeleteRepository DeployCommitPreview DisableAcme DisablePreviews DownloadClusterBackup DrainNode
+    FinishRestore
     KeepOrphanedData LabelNode ListAuditRecords ListTokens MoveVolume PlanUserRevocation PruneImages
     RebuildCluster RegisterHostFolder RemoveAccessRule RemoveGates RemoveNode RemoveRegistryMirrors
     RemoveSource RenewCertificate RestoreAllVolumes RestoreClusterFromFile RestoreClusterFromStore

@@ -4,6 +4,11 @@ from __future__ import annotations
 
 import json
 
+from msgspec.structs import replace
+
+from reconciler.executor.storage.hosted_git_repositories import RepositoryReplicator
+from reconciler.fsm import commands as c
+from reconciler.fsm.state_records import RefUpdate
 from reconciler.plan.releases.sync_requests import SyncOptions
 from tests.api.cluster import ApiTestCluster
 from tests.cli.conftest import CliRunner
@@ -102,3 +107,31 @@ async def test_fork_is_allowed_only_for_a_named_or_confirmed_commit(
     assert (await mill.run_async(*allow, stdin=b"y\n")).code == 0
     (approval,) = cluster.nodes[0].state.previews["shop"].decisions
     assert approval.commit == "a" * 40
+
+
+async def test_hosted_repository_outlasts_its_source_until_a_user_deletes_it(
+    mill: CliRunner, cluster: ApiTestCluster
+) -> None:
+    leader = cluster.nodes[0]
+    for name in ("shop", "empty"):
+        await mill.run_async("git", "add", name)
+    repository = leader.state.repositories["shop"]
+    updates = (RefUpdate("refs/heads/main", "", "a" * 40),)
+    await leader.ledger.propose_command(
+        c.RecordGitRefUpdates(
+            repository="shop", made=repository.created_index, moves=updates, nodes=()
+        )
+    )
+    delete = ("git", "delete-repository", "shop")
+    assert "still used by a source" in (await mill.run_async(*delete)).err
+    assert "mill git delete-repository shop" in (await mill.run_async("git", "remove", "shop")).out
+    await mill.run_async("git", "remove", "empty")
+
+    old = {name: replace(item, unfollowed_ms=1) for name, item in leader.state.repositories.items()}
+    replicator = RepositoryReplicator(leader.ledger, rpc_client=None)
+    await replicator.remove_expired_images_or_repositories(replace(leader.state, repositories=old))
+    assert list(leader.state.repositories) == ["shop"]
+    listing = await mill.run_async("git", "list")
+    assert "without a source: shop" in listing.out + listing.err
+    assert (await mill.run_async(*delete)).code == 0
+    assert not leader.state.repositories

@@ -86,6 +86,7 @@ ROWS = (
     Row("POST /v1/services/db/rollback-with-data {}", error="no upgrade of it has a backup"),
     Row(f"mill git add other {REPOSITORY} --suspended", "other:sources.*"),
     Row("mill git remove other", "other:sources.*"),
+    Row("mill git delete-repository other", error="not found"),
     Row("mill secret set spare value", "spare:secrets.*", again="spare:secrets.version*"),
     Row("mill secret assign spare prod"),
     Row("mill secret delete spare", "spare:secrets.*"),

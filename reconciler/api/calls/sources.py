@@ -84,6 +84,13 @@ class RemoveSource(Call[DeletedResourceResponse], frozen=True):
     prune: Annotated[bool, Query("Also remove its services")] = False
 
 
+class DeleteRepository(Call[DeletedResourceResponse], frozen=True):
+    """Delete a hosted repository that no source follows."""
+
+    route = Route("DELETE", "/v1/repositories/{name}", role="admin")
+    name: str
+
+
 class SyncSource(Call[GitSourceResponse], frozen=True):
     """Sync a source now."""
 

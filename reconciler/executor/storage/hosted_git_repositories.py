@@ -243,7 +243,10 @@ class HostedRepositories(msgspec.Struct, frozen=True):
         copy. The second case is recorded for an alarm.
         """
         packs: dict[str, bytes] = {}
-        for name, repository in sorted(state.repositories.items()):
+        # Those without a source come last, so that they displace none that is in use.
+        for name, repository in sorted(
+            state.repositories.items(), key=lambda item: (item[1].unfollowed_ms > 0, item[0])
+        ):
             if not repository.refs:
                 continue
             remaining_bytes = max_bytes - sum(map(len, packs.values()))
@@ -613,8 +616,8 @@ class RepositoryRpcHandlers:
 
 
 class RepositoryReplicator(ReplicationLoopBase, kw_only=True):
-    """The leader loop that replicates hosted git repositories, and eventually removes those that no
-    source uses.
+    """The leader loop that replicates hosted git repositories, and eventually removes the empty
+    ones that no source uses.
     """
 
     item_kind: ClassVar[str] = "repository"
@@ -625,10 +628,10 @@ class RepositoryReplicator(ReplicationLoopBase, kw_only=True):
         return state.repositories
 
     async def remove_expired_images_or_repositories(self, state: State) -> None:
-        """Remove the repositories that no source has used for the retention period."""
+        """Remove the empty repositories that no source has used for the retention period."""
         cutoff_ms = settled_time_ms(self.ledger.clock.wall_ms()) - UNUSED_REPOSITORY_RETENTION_MS
         for name, repository in sorted(state.repositories.items()):
-            if 0 < repository.unfollowed_ms < cutoff_ms:
+            if 0 < repository.unfollowed_ms < cutoff_ms and not repository.refs:
                 await self.ledger.propose_command(c.DeleteHostedRepository(name))
 
     def get_replication_status(self, state: State, name: str) -> ReplicationStatus:

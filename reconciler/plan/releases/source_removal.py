@@ -62,10 +62,21 @@ def list_losses_of_removal(state: State, source: Source, after: State) -> list[s
             f"source {name} has an age key that no other source gets; encrypt its SOPS files "
             "again for the source that replaces it"
         )
-    repository = after.repositories.get(hosted_repository_name(source.url))
-    if repository is not None and repository.unfollowed_ms:
-        losses.append(f"repository {repository.name} is deleted after a week")
     return losses + describe_passwords_after_removal(state, name, prune=False)
+
+
+def list_unused_repositories(state: State) -> tuple[str, ...]:
+    """Return the names of the hosted repositories that have commits, but no source."""
+    repositories = state.repositories.values()
+    return tuple(sorted(item.name for item in repositories if item.unfollowed_ms and item.refs))
+
+
+def describe_kept_repository(after: State, removed: Source) -> list[str]:
+    """Say how to delete the repository that a removed source has left, if there is one."""
+    name = hosted_repository_name(removed.url)
+    if name not in list_unused_repositories(after):
+        return []
+    return [f"repository {name} stays; delete it with: mill git delete-repository {name}"]
 
 
 def check_removal_opens_no_route(state: State, name: str, *, prune: bool) -> None:
