@@ -602,7 +602,8 @@ def read_route_block(cursor: ManifestReadCursor, block: Block) -> Route:
         raise DiagnosticError(label.start, f"invalid route host {quote_for_message(raw)}", error)
     contents = read_nested_block(cursor, block, f"route.{hostname}", ROUTE_SCHEMA)
     check_route_attribute_conflicts(cursor, hostname, contents)
-    route = msgspec.convert({"host": hostname, **contents.values}, Route)
+    fields = {"host": hostname, "allows_plain_http": contents.values.get("tls") is False}
+    route = msgspec.convert({**fields, **contents.values}, Route)
     if "path" in contents.values or not contents.has_attribute_or_block("path"):
         cursor.record_field_position(f"route.{route.host}{route.path}", block.start)
         cursor.symbols.routes.append(
@@ -621,12 +622,17 @@ def read_route_block(cursor: ManifestReadCursor, block: Block) -> Route:
     return route
 
 
+def _has_login_over_http(route: Route) -> bool:
+    return route.allows_plain_http and bool(route.auth or route.forward_auth)
+
+
 def render_routes(routes: tuple[Route, ...]) -> dict[str, str]:
     return {
         f"route.{route.host}{route.path}": ", ".join(
             [
                 "on",
                 *ROUTE_SCHEMA.render_non_default_attributes(route, {"path"}),
+                *(["tls false"] if _has_login_over_http(route) else []),
                 *(
                     rendered
                     for name, block in ROUTE_SCHEMA.blocks.items()

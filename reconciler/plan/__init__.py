@@ -30,6 +30,7 @@ sources and their commits, and `cluster_file` compares the cluster's own setting
 | Would a service lose its data? | `unsafe_changes` |
 | Does a new image change the data? | `upgrades`, `database_upgrades`, `upgraded_data_advice` |
 | Which access rules does a rollback keep? | `kept_access_rules`, `access_rules` |
+| Does a login redirect to HTTPS? | `plain_http` |
 | How is a spec stored? | `spec_commands` |
 | What does a rollback with data restore? | `data_rollback` |
 | Which backups are made? | `backups`, `implied_backups` |

@@ -390,3 +390,21 @@ async def test_route_stays_closed_on_connection_without_check_script(
     assert (await get("/", "joe")).echoed["headers"]["remote-user"] == "joe"
     assert (await get("/", "none")).status == 302
     assert (await get("/fixed", "joe")).status == 503
+
+
+async def test_public_route_of_a_guarded_service_passes_no_identity_but_keeps_credentials(
+    harness: EnvoyHarness, web: EchoBackend, sso: AuthBackend
+) -> None:
+    longest = "x-" * 21 + "id"
+    guard = GUARD.replace("[", f'["X-Team", "Authorization", "{longest}", ')
+    other = 'path = "/other"; forward_auth = "http://sso/check"; auth_headers = ["X-Role"]'
+    await publish_routes(harness, [guard, 'path = "/api"', other], web, sso)
+    names = (*FORGED_IDENTITIES, "X-Team", "X_Team", "X.Team", "X-Role", "X-Original-URL", longest)
+    sent = [*(f"{name}: root" for name in names), "Authorization: Bearer a", "Cookie: anonymous"]
+    for path in ("/api", "/api//%61", "/other"):
+        headers = (await raw_get(harness, path, HOST, *sent, "X-Teams: b")).echoed["headers"]
+        assert "root" not in str(headers)
+        kept = (headers["authorization"], headers["cookie"], headers["x-teams"])
+        assert kept == ("Bearer a", "anonymous", "b")
+    await publish_routes(harness, ['path = "/api"'], web, sso)
+    assert (await raw_get(harness, "/api", HOST, *sent)).echoed["headers"]["remote-user"] == "root"

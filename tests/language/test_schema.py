@@ -99,7 +99,7 @@ def test_attribute_example_is_valid_and_appears_in_plan(kind: str, name: str) ->
         ),
         (TaskSpec, TASK_SCHEMA, {"name", "preview_alias", "environment", "cpu_origin", "project"}),
         (HealthCheckSpec, env_health_volume_blocks.HEALTH_SCHEMA, {"kind"}),
-        (Route, routes.ROUTE_SCHEMA, {"host"}),
+        (Route, routes.ROUTE_SCHEMA, {"host", "allows_plain_http"}),
         (Volume, env_health_volume_blocks.VOLUME_SCHEMA, {"name"}),
         (VolumeBackupSpec, BACKUP_SCHEMA, {"is_manual"}),
         (ImageBuildSpec, BUILD_SCHEMA, {"content"}),

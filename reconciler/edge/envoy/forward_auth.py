@@ -18,6 +18,9 @@ from reconciler.edge.envoy.forward_auth_script import (
     CHECK_LUA,
     CHECK_METADATA,
     CHECK_TIMEOUT_MS,
+    IDENTITY_HEADERS,
+    IDENTITY_PREFIXES,
+    PATH_OVERRIDE_HEADERS,
     UNAVAILABLE_MESSAGE,
 )
 from reconciler.edge.envoy.upstreams import http_cluster_name
@@ -33,6 +36,13 @@ FALLBACK_FILTER = "mill.forward_auth"
 
 RESERVED_IDENTITY_HEADER = "x-mill-user"
 """A header that no client can send through a route with `forward_auth`."""
+
+HEADERS_REMOVED_BY_CHECK = (
+    *IDENTITY_HEADERS,
+    *(f"{prefix}.*" for prefix in IDENTITY_PREFIXES),
+    *PATH_OVERRIDE_HEADERS,
+)
+"""The script removes these. A service's routes without a check need the filter for that."""
 
 _LUA_TYPE = "type.googleapis.com/envoy.extensions.filters.http.lua.v3.Lua"
 _EXT_AUTHZ_TYPE = "type.googleapis.com/envoy.extensions.filters.http.ext_authz.v3.ExtAuthz"
@@ -130,11 +140,11 @@ keep the body, so that the service's sign-in page or challenge reaches the clien
 def build_strip_headers_filter_config(names: Iterable[str]) -> dict[str, Any]:
     """Build the per-route Envoy filter configuration that removes the named request headers.
 
-    The names must have only letters, digits, `-` and `_`. CGI, WSGI and Rack read `Remote_User` as
-    `Remote-User`, so both spellings are removed.
+    The names must have only letters, digits, `-` and `_`, and may end in `.*`. CGI, WSGI, Rack and
+    PHP read `Remote_User` or `Remote.User` as `Remote-User`, so those spellings are removed too.
     """
     # One pattern per name, because Envoy limits the size of a regular expression.
-    patterns = (name.replace("_", "-").replace("-", "[-_]") for name in names)
+    patterns = (name.replace("_", "-").replace("-", "[-._]") for name in dict.fromkeys(names))
     removals = [
         {"remove_on_match": {"key_matcher": {"safe_regex": {"regex": pattern}}}}
         for pattern in patterns

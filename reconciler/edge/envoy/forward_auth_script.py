@@ -14,7 +14,7 @@ CHECK_TIMEOUT_MS = 10_000
 
 UNAVAILABLE_MESSAGE = "The authentication service is unavailable"
 
-_IDENTITY_HEADERS = (
+IDENTITY_HEADERS = (
     "x-mill-user",
     *(f"remote-{field}" for field in ("user", "groups", "name", "email", "sub")),
     *(
@@ -22,12 +22,12 @@ _IDENTITY_HEADERS = (
         for field in ("user", "groups", "email", "preferred-username", "access-token")
     ),
 )
-_IDENTITY_PREFIXES = ("x-auth-request-", "x-authentik-", "x-tinyauth-", "x-webauth-")
+IDENTITY_PREFIXES = ("x-auth-request-", "x-authentik-", "x-tinyauth-", "x-webauth-")
 """The identity headers of common authentication services. An application may trust them although
 `auth_headers` omits them, so they are always removed.
 """
 
-_PATH_OVERRIDE_HEADERS = ("x-original-url", "x-rewrite-url")
+PATH_OVERRIDE_HEADERS = ("x-original-url", "x-rewrite-url")
 """Some frameworks serve the path in these headers, which would not be the one that was checked."""
 
 _CONNECTION_HEADERS = (
@@ -82,8 +82,8 @@ CHECK_LUA = (
     f"""
 local METADATA, TIMEOUT_MS = "{CHECK_METADATA}", {CHECK_TIMEOUT_MS}
 local UNAVAILABLE = "{UNAVAILABLE_MESSAGE}\\n"
-local REMOVED = {_lua_set(*_IDENTITY_HEADERS, *_PATH_OVERRIDE_HEADERS)}
-local REMOVED_PREFIXES = {_lua_list(*_IDENTITY_PREFIXES)}
+local REMOVED = {_lua_set(*IDENTITY_HEADERS, *PATH_OVERRIDE_HEADERS)}
+local REMOVED_PREFIXES = {_lua_list(*IDENTITY_PREFIXES)}
 local CONNECTION = {_lua_set(*_CONNECTION_HEADERS)}
 local FORWARDING = {_lua_set(*_FORWARDING_HEADERS)}
 local FORWARDING_PREFIXES = {_lua_list(*_FORWARDING_PREFIXES)}

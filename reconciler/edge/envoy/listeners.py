@@ -38,6 +38,7 @@ from reconciler.edge.envoy.lua_sharing import share_lua_interpreters
 from reconciler.edge.envoy.proxy_protocol import PROXY_PROTOCOL_FILTERS, match_proxy_header
 from reconciler.edge.envoy.routes import (
     ALT_SVC_METADATA,
+    CLAIMED_SCHEME_HEADER,
     HTTP_FILTERS,
     INGRESS_ROUTE_CONFIG,
     LOCAL_REPLY_CONFIG,
@@ -451,6 +452,14 @@ _UNDERSCORED_HEADER_PATTERN = (
 """CGI, WSGI and Rack read `X_Real_IP` as `X-Real-IP`, and some proxies pass it on from a client."""
 
 
+_RECORD_CLAIMED_SCHEME = {
+    "append": {
+        "append_action": "OVERWRITE_IF_EXISTS_OR_ADD",
+        "header": {"key": CLAIMED_SCHEME_HEADER, "value": "scheme=%REQ(X-FORWARDED-PROTO)%"},
+    }
+}
+
+
 def _mutate_headers(removed: Sequence[str], *mutations: dict[str, Any]) -> dict[str, Any]:
     """Build the extension that removes these request headers and underscored proxy headers, and
     then applies `mutations`.
@@ -462,7 +471,12 @@ def _mutate_headers(removed: Sequence[str], *mutations: dict[str, Any]) -> dict[
         "name": "mill.remove_headers",
         "typed_config": {
             "@type": _EARLY_MUTATION_TYPE,
-            "mutations": [underscored, *({"remove": name} for name in removed), *mutations],
+            "mutations": [
+                _RECORD_CLAIMED_SCHEME,
+                underscored,
+                *({"remove": name} for name in removed),
+                *mutations,
+            ],
         },
     }
 

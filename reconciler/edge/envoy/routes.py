@@ -35,6 +35,7 @@ from reconciler.edge.envoy.extended_retries import EXTENDED_RETRIES_ROUTE, UPSTR
 from reconciler.edge.envoy.forward_auth import (
     FORWARD_AUTH_FILTERS,
     FORWARD_AUTH_REPLY_MAPPERS,
+    HEADERS_REMOVED_BY_CHECK,
     RESERVED_IDENTITY_HEADER,
     STRIP_HEADERS_FILTER,
     build_forward_auth_filter_configs,
@@ -116,6 +117,18 @@ _HTTPS_REDIRECT_TEMPLATE = json_format.ParseDict(
     },
     route_components_pb2.Route(),
 )
+CLAIMED_SCHEME_HEADER = "x-forwarded-mill-claim"
+"""Holds `scheme=` and the X-Forwarded-Proto that any sender has set. No service receives it."""
+_NO_CLAIM_OF_HTTPS_MATCHERS = [
+    json_format.ParseDict(
+        {"name": CLAIMED_SCHEME_HEADER, **condition}, route_components_pb2.HeaderMatcher()
+    )
+    for condition in (
+        {"present_match": True},  # a connection from before an upgrade lacks it
+        {"string_match": {"contains": "https", "ignore_case": True}, "invert_match": True},
+    )
+]
+"""A redirect that no manifest has asked for would loop behind an untrusted proxy that ends TLS."""
 _HEALTH_RESPONSE = {"status": 200, "body": {"inline_string": "serving\n"}}
 _HOOKS_ROUTE = {
     "match": {"prefix": HOOKS_PATH},
@@ -168,6 +181,7 @@ _BASE_ROUTE_CONFIG = json_format.ParseDict(
                 "append_action": "OVERWRITE_IF_EXISTS_OR_ADD",
             }
         ],
+        "request_headers_to_remove": [CLAIMED_SCHEME_HEADER],
         # Envoy omits an empty header, so other filter chains send none.
         "response_headers_to_add": [
             {
@@ -216,10 +230,12 @@ def build_virtual_host(
         if path.is_closed:
             message.routes.append(_build_closed_route(path.path))
             continue
-        if path.to_https and https_port:
+        if https_port and (path.to_https or (path.login_needs_https and path.has_login)):
             route = message.routes.add()
             route.CopyFrom(_HTTPS_REDIRECT_TEMPLATE)
             _set_path_match(route, path)
+            if not path.to_https:
+                route.match.headers.extend(_NO_CLAIM_OF_HTTPS_MATCHERS)
             if https_port != HTTPS_PORT:
                 route.redirect.port_redirect = https_port
         if path.rules and (path.rules.redirect or path.rules.maintenance):
@@ -689,6 +705,9 @@ def build_per_route_filter_configs(path: PathRoute) -> dict[str, Any]:
     if target := rules.forward_auth_target:
         stripped_headers += (RESERVED_IDENTITY_HEADER, *rules.auth_headers)
         configs |= build_forward_auth_filter_configs(target, rules.auth_headers)
+    elif path.identity_headers is not None:
+        stripped_headers += HEADERS_REMOVED_BY_CHECK
+    stripped_headers += path.identity_headers or ()
     if stripped_headers:
         configs[STRIP_HEADERS_FILTER] = build_strip_headers_filter_config(stripped_headers)
     if rules.max_body_bytes:

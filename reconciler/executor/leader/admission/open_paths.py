@@ -38,11 +38,11 @@ def find_paths_open_on_other_hosts(
         guards = {(r.path, r.port or spec.port): r for r in reversed(spec.routes) if _is_guard(r)}
         for guard in guards.values():
             for host in sorted({route.host for route in spec.routes}):
-                door = _find_open_route(after, spec, host, guard.path)
-                if door is None or not _leads_past(door, guard, spec):
+                opening = _find_open_route(after, spec, host, guard.path)
+                if opening is None or not _leads_past(opening, guard, spec):
                     continue
                 if not _find_open_route(before, spec, host, guard.path):
-                    yield _describe_open_path(reading, spec.name, guard, door)
+                    yield _describe_open_path(reading, spec.name, guard, opening)
 
 
 def _is_guard(route: Route) -> bool:
@@ -63,15 +63,15 @@ def _find_open_route(
     return route if get_access_rule(route).is_open else None
 
 
-def _leads_past(door: Route, guard: Route, spec: ServiceSpec) -> bool:
+def _leads_past(opening: Route, guard: Route, spec: ServiceSpec) -> bool:
     """Return True if a route for a shorter path passes the guard's path to the same server."""
-    changes_path = door.strip_prefix and door.path != "/"
-    has_same_port = (door.port or spec.port) == (guard.port or spec.port)
-    return door.path != guard.path and has_same_port and not changes_path
+    changes_path = opening.strip_prefix and opening.path != "/"
+    has_same_port = (opening.port or spec.port) == (guard.port or spec.port)
+    return opening.path != guard.path and has_same_port and not changes_path
 
 
 def _describe_open_path(
-    reading: ManifestReadResult, service: str, guard: Route, door: Route
+    reading: ManifestReadResult, service: str, guard: Route, opening: Route
 ) -> Problem:
     rules = [
         f'{name} = "{text}"' for name in ("auth", "forward_auth") if (text := getattr(guard, name))
@@ -81,8 +81,8 @@ def _describe_open_path(
         for name in ("auth_headers", "allow")
         if (values := getattr(guard, name))
     ]
-    return reading.field_position(service, f"route.{door.host}{door.path}").to_problem(
-        f"{service} protects {guard.path} on {guard.host}, but {door.host} opens it to everyone",
-        f'add route "{door.host}" {{ path = "{guard.path}"; {"; ".join(rules)} }}; if the path is '
-        "public there, add that route with only its `path`",
+    return reading.field_position(service, f"route.{opening.host}{opening.path}").to_problem(
+        f"{service} protects {guard.path} on {guard.host}, but {opening.host} opens it to everyone",
+        f'add route "{opening.host}" {{ path = "{guard.path}"; {"; ".join(rules)} }}; '
+        "if the path is public there, add that route with only its `path`",
     )

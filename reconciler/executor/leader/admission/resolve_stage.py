@@ -39,6 +39,7 @@ from reconciler.plan.diff import (
     new_seccomp_profile_warning,
     with_default_seccomp_profile,
 )
+from reconciler.plan.plain_http import with_recordable_plain_http
 from reconciler.plan.releases.image_rebuilds import UNPATCHED_IMAGE, predates_rebuild
 from reconciler.plan.standby_choice import with_recordable_standby
 from reconciler.plan.tasks import DesiredTask
@@ -126,6 +127,7 @@ def _list_undone_rebuilds(
 def _with_defaults(spec: _Spec, selected: SelectedImages, state: State) -> _Spec:
     spec = with_earlier_context(spec, selected.earlier.get(spec.name))
     spec = with_default_seccomp_profile(spec, selected.digests[spec.name], state)
+    spec = with_recordable_plain_http(spec, state)
     return with_cpu_origin(with_recordable_standby(spec, state), state)
 
 

@@ -1,10 +1,11 @@
-"""A deploy opens no protected path on a second host."""
+"""A deploy opens no protected path on a second host, and records `tls = false` where it counts."""
 
 from __future__ import annotations
 
 import re
 
 import pytest
+from msgspec.structs import replace
 
 from reconciler.fsm.state_records import DeployTrigger
 from reconciler.language.source_text_and_errors import InvalidManifestError
@@ -76,3 +77,28 @@ async def test_path_that_is_already_open_blocks_no_deploy_scaling_or_rollback(
     await harness.deploy(web(GUARDED, 4))
     harness.execute(await harness.rollback("web", None, ADA))
     assert len(harness.cluster.state.live_spec("web").routes) == 3
+
+
+async def test_explicit_plain_http_needs_the_new_format_only_for_a_login_and_ends_no_hotfix(
+    harness: AdmissionHarness,
+) -> None:
+    def set_format(number: int) -> None:
+        state = harness.cluster.state
+        nodes = {name: replace(node, format=number) for name, node in state.nodes.items()}
+        harness.cluster.state = replace(state, nodes=nodes)
+
+    def list_choices() -> list[bool]:
+        return [route.allows_plain_http for route in shop.state.live_spec("web").routes]
+
+    routes = 'route "a.test" { tls = false }\nroute "b.test" { tls = false; auth = "admins" }'
+    harness.set_secret("admins", "joe:correct horse")
+    shop = Shop(harness)
+    set_format(21)
+    await shop.push(web(routes))
+    await harness.deploy(web(routes, 2))
+    assert list_choices() == [False, False]
+    set_format(22)
+    await shop.push(web(routes))
+    assert shop.state.live_spec("web").user == "2"
+    await shop.push(web(routes, 2))
+    assert list_choices() == [False, True]
