@@ -485,7 +485,7 @@ class WebUiApp:
                 token_info = await self._client_with_token(browser, session.token).call(
                     ShowCallerToken()
                 )
-                await end_session(self._backend.ledger, self._admin_client(browser), token_info.id)
+                await end_session(self._admin_client(browser), token_info.id)
                 self._auditor.record(browser.request, "Sign out", token_info.name, token_info.id)
         response = _redirect("/login")
         response.delete_cookie(self._cookie_name, secure=True, httponly=True, samesite="lax")

@@ -13,7 +13,6 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.grant_scope import limit_token_to_grants
 from reconciler.fsm.state_records import DeployFailure, Grant, PreviewSettings, Source, Token
 from tests.api.admission_cluster import TEXT_HEADERS, AdmissionCluster
-from tests.api.cluster import upgrade_node_format
 from tests.api.preview_shop import IMAGE, Shop
 
 SHOP_PRODUCTION = Grant(
@@ -79,7 +78,6 @@ async def projects(admission_cluster: AdmissionCluster) -> AsyncIterator[Granted
     """Yield the stacks `shop`, `blog` and `plain`, and the preview `shop-v2`."""
     projects = GrantedProjects(admission_cluster)
     propose = projects.ledger.propose_command
-    await upgrade_node_format(projects.ledger)
     executor = asyncio.create_task(projects.execute())
     for stack in ("shop", "blog", "plain"):
         production = Source(name=stack, url=f"/srv/{stack}")

@@ -10,7 +10,7 @@ from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import DeployTrigger, Preview, PreviewSettings, Source
 from tests.api.admission_cluster import AdmissionCluster
-from tests.api.cluster import WAIT_TIMEOUT_S, upgrade_node_format
+from tests.api.cluster import WAIT_TIMEOUT_S
 
 IMAGE = 'image = "r.test/a:1"; cpu = 0.05; memory = "16M"'
 WEB = f"""
@@ -67,7 +67,6 @@ class Shop:
 async def shop(admission_cluster: AdmissionCluster) -> AsyncIterator[Shop]:
     """Yield production and the preview of the branch `v2`, both running `WEB`."""
     shop = Shop(admission_cluster)
-    await upgrade_node_format(shop.ledger)
     executor = asyncio.create_task(shop.execute())
     await shop.ledger.propose_command(c.PutSource(Source(name="shop", url="/srv/shop")))
     await shop.ledger.propose_command(c.SetPreviews("shop", PreviewSettings(host="p.test")))

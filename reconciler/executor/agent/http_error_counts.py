@@ -69,7 +69,7 @@ class ResponseCountsQuery(VersionedStruct, frozen=True, kw_only=True):
     by_alloc: bool = ignorable_by_older_nodes(False)
     """Also report each allocation that had a request in the last minute, or is a new one."""
     window_s: int = ignorable_by_older_nodes(ERROR_WINDOW_S)
-    """A shorter period to count. Older nodes count the whole minute."""
+    """A shorter period to count."""
     with_visitors: bool = ignorable_by_older_nodes(False)
     """Also report a sample of the new allocations' clients."""
 
