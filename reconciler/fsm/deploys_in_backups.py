@@ -49,6 +49,7 @@ def extract_deploys(state: State) -> dict[str, Deploy]:
             hold=with_restored_release_id(deploy.hold),
             removed=tuple(with_restored_deploy_ids(item, carried) for item in deploy.removed),
             key="",
+            replaced_versions=None,
         )
         for deploy in carried.values()
     )
@@ -66,7 +67,10 @@ def _interrupt_watch(deploy: Deploy) -> Deploy:
         before=(),
         before_tasks=(),
         watch_ended_early=True,
-        watch_interruption="the cluster was restored from a backup",
+        watch_interruption=""
+        if deploy.has_default_watch
+        else "the cluster was restored from a backup",
+        resumed_watch=None,
     )
 
 

@@ -22,7 +22,14 @@ from reconciler.fsm.statuses import RunCause as RunCause  # noqa: PLC0414
 from reconciler.fsm.statuses import SourceStatus as SourceStatus  # noqa: PLC0414
 from reconciler.fsm.statuses import WatchResult
 from reconciler.fsm.stop_verdict import StopVerdict
-from reconciler.language.spec import AlarmSpec, LogExportSpec, ServiceSpec, Volume, Workload
+from reconciler.language.spec import (
+    AlarmSpec,
+    LogExportSpec,
+    ServiceSpec,
+    TaskSpec,
+    Volume,
+    Workload,
+)
 from reconciler.versioned_structs import (
     VersionedStruct,
     added_in_format,
@@ -498,6 +505,10 @@ class ServiceChange(
     """If set, refuse the pulled image if it has any other `VOLUME` that no mount covers."""
     restored_spec_hash: str = ignorable_by_older_nodes("")
     """See `Revision`."""
+    default_watch_ms: int = ignorable_by_older_nodes(0)
+    """The period of a default watch, to which the leader extends a minimal `watch_ms`; or 0."""
+    was_failing: bool = ignorable_by_older_nodes(False)
+    """The old version was crashing or unhealthy too, so the default watch counts only requests."""
     rejected_secrets: tuple[PinnedSecretVersion, ...] = ignorable_by_older_nodes(())
     """See `Service`. If it is empty, the service keeps its list."""
 
@@ -511,6 +522,15 @@ class ServiceChange(
     @property
     def keeps_standby(self) -> bool:
         return bool(self.watch_ms) and not self.watch_without_standby
+
+    @property
+    def watch_period_ms(self) -> int:
+        return self.default_watch_ms or self.watch_ms
+
+    @property
+    def has_explicit_watch(self) -> bool:
+        """Whether it is watched because a service of its deploy sets `watch`."""
+        return bool(self.watch_ms) and not self.default_watch_ms
 
 
 TaskRunPhase = Literal["", "before", "after"]
@@ -700,6 +720,8 @@ class DeployFailure(
     """The automatic retry also failed to build or pull, so no second notification is sent."""
     awaited: tuple[str, ...] = ignorable_by_older_nodes(())
     """The tasks or services that the deploy was waiting for when a user cancelled it."""
+    is_probe_failure: bool = ignorable_by_older_nodes(False)
+    """A watched version runs but fails its health check, so it may recover by itself."""
     unsafe: tuple[str, ...] = ignorable_by_older_nodes(())
     """The services whose pulled images were refused, because they need `--allow-unsafe`."""
 
@@ -961,6 +983,28 @@ class CarriedWatch(ImmutableRecord, frozen=True, kw_only=True):
     ended_ms: int = 0
 
 
+class ReplacedVersions(ImmutableRecord, frozen=True):
+    """What ran before a deploy whose watch ended without a pass. No `apply` reads this.
+
+    Each service has only the revision that was live. The tasks' specs may be pruned from the state.
+    """
+
+    services: tuple[Service, ...]
+    tasks: tuple[Task, ...]
+    task_specs: tuple[TaskSpec, ...]
+
+
+class ResumedWatch(ImmutableRecord, frozen=True, since=22):
+    """The extent of a watch that can roll back again, past all releases that have not passed.
+
+    `earlier` has the ids of the other deploys that its revert undoes, oldest first. `changes` has
+    the newest of their changes, or of its own, for each service that the revert restores.
+    """
+
+    earlier: tuple[str, ...]
+    changes: tuple[ServiceChange, ...]
+
+
 class PendingRevert(ImmutableRecord, frozen=True, since=16):
     """The failure of a watched deploy whose revert waits for the old version to start."""
 
@@ -1077,6 +1121,19 @@ class Deploy(ImmutableRecord, frozen=True, kw_only=True):
     data_rollback: DataRollback | None = added_in_format(17, None)
     warning_labels: tuple[StoredWarningLabel, ...] = ignorable_by_older_nodes(())
     """Read these through `plan/warning_labels.py`, which also covers older records."""
+    failed_route_checks: tuple[str, ...] = ignorable_by_older_nodes(())
+    """The services of which neither version passed the request for a route before the switch."""
+    replaced_versions: ReplacedVersions | None = ignorable_by_older_nodes(None)
+    resumed_watch: ResumedWatch | None = added_in_format(22, None)
+
+    @property
+    def revertible_changes(self) -> tuple[ServiceChange, ...]:
+        """The changes that its watch covers, unless a later deploy has taken them out."""
+        return self.resumed_watch.changes if self.resumed_watch else self.changes
+
+    @property
+    def has_default_watch(self) -> bool:
+        return any(change.default_watch_ms for change in self.changes)
 
     @property
     def carried_until_ms(self) -> int:
@@ -1085,15 +1142,21 @@ class Deploy(ImmutableRecord, frozen=True, kw_only=True):
 
     @property
     def watch_period_ms(self) -> int:
-        return max((change.watch_ms for change in self.changes), default=0)
+        return max((change.watch_period_ms for change in self.changes), default=0)
 
     @property
     def watch_result(self) -> WatchResult | None:
-        """The result of the watch after the switch, or None if the deploy has had none."""
+        """The result of the watch after the switch, or None if the deploy has had none.
+
+        A default watch that has ended early without a failure counts as none.
+        """
         if self.reverted_by:
             return "failed"
         if self.watch_ended_early:
-            return "interrupted"
+            carried = self.carried_watch
+            failures = carried.failures if carried else self.watch_interruption
+            is_shown = failures or self.excess_errors or not self.has_default_watch
+            return "interrupted" if is_shown else None
         if self.watch_until_ms:
             return "running"
         return "passed" if self.committed and self.watch_period_ms else None
