@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 from reconciler.api.address import is_loopback, parse_host
 from reconciler.errors import printable, suggest_longer_deadline
+from reconciler.util.durations import format_human_duration
 
 if TYPE_CHECKING:
     from reconciler.api.sse import DeployEvent, ProgressEventData
@@ -232,8 +233,8 @@ def format_port_address(port: PublishedPortRow) -> str:
 
 
 def format_seconds(duration_s: float | None) -> str:
-    """Format a duration like `4.8s`."""
-    return f"{duration_s or 0.0:.1f}s"
+    """Format a duration like `4.8s` or `1h30m`."""
+    return format_human_duration(duration_s or 0.0, compact=True, tenths_below_s=3600)
 
 
 def sanitize_line(text: str) -> str:
