@@ -30,13 +30,16 @@ def list_upgrades_after_commit(
     """Return a service's upgrades once `change` is live.
 
     Removing the `upgrade` block releases the backups, unless the service returns to an old image,
-    as after the revert of the commit that added the block.
+    as after the revert of the commit that added the block. Those of implied upgrades stay until
+    the service is built, or has no volume.
     """
     if not service.upgrades:
         return ()
     is_downgrade = any(record.old_digest == change.digest for record in service.upgrades)
-    has_block = state.specs[change.spec_hash].upgrade is not None
-    if deploy.origin.kind in MANIFEST_ORIGINS and not (has_block or is_downgrade):
+    spec = state.specs[change.spec_hash]
+    is_implied = service.upgrades[-1].is_implied and spec.build is None and persistent_volumes(spec)
+    has_upgrades = spec.upgrade is not None or is_implied
+    if deploy.origin.kind in MANIFEST_ORIGINS and not (has_upgrades or is_downgrade):
         return ()
     *earlier, last = service.upgrades
     if last.new_digest == change.digest and not last.completed_by:

@@ -28,12 +28,13 @@ sources and their commits, and `cluster_file` compares the cluster's own setting
 | What does a source's rollback deploy? | `rollback` |
 | What else does a rollback change? | `rollback_effects`, `kept_routes`, `port_allow_lists` |
 | Would a service lose its data? | `unsafe_changes` |
+| Whose image is it? | `third_party_services` |
 | Does a new image change the data? | `upgrades`, `database_upgrades`, `upgraded_data_advice` |
 | Which access rules does a rollback keep? | `kept_access_rules`, `access_rules` |
 | Does a login redirect to HTTPS? | `plain_http` |
 | How is a spec stored? | `spec_commands` |
 | What does a rollback with data restore? | `data_rollback` |
-| Which backups are made? | `backups`, `implied_backups` |
+| Which backups are made? | `backups`, `backup_needs`, `implied_backups` |
 | Which backups are tested and kept? | `backup_verification`, `backup_retention` |
 | Which data has no backup? | `unprotected_volumes`, `dump_warnings` |
 | What may a restore bring back? | `restore_warnings`, `restored_passwords` |

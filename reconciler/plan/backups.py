@@ -20,19 +20,17 @@ from reconciler.fsm.state_records import (
     IMAGES_BACKUP_KEY,
     BackupSnapshot,
     VolumeBackups,
-    VolumeRecord,
     persistent_volumes,
 )
 from reconciler.language.backups import RestoreMethod, infer_restore_method
-from reconciler.language.spec import ServiceSpec, Volume, VolumeBackupSpec, Workload
+from reconciler.language.spec import ServiceSpec, Volume, VolumeBackupSpec
+from reconciler.plan.backup_needs import IMPLIED_BACKUP_FORMAT, mounts_by_volume, needs_backup
 from reconciler.plan.backup_retention import DAY_MS
 from reconciler.plan.tasks import latest_due_time_ms
 from reconciler.util.containment import contain
 
 BACKUP_GRACE_PERIOD_MS = 2 * 3600 * 1000
 """How long after its due time a backup may take before it counts as overdue."""
-IMPLIED_BACKUP_FORMAT = 22
-"""The first format whose agents can make a backup gently, as those that no user asked for need."""
 NO_STORE_MESSAGE = "no backup location is configured"
 NO_STORE_HINT = "set one with: mill volume store LOCATION"
 
@@ -146,24 +144,6 @@ def scheduled_backup_policies(state: State) -> dict[str, VolumeBackupPolicy]:
     }
     policies = {name: find_backup_policy(state, name) for name in sorted(names)}
     return {name: policy for name, policy in policies.items() if policy and policy.backup.schedule}
-
-
-def needs_backup(record: VolumeRecord, mounts: list[Volume]) -> bool:
-    """Return False for a preview's volume, and if a mount opts out and none has a backup block."""
-    return not record.preview and (
-        any(mount.backup for mount in mounts) or all(mount.needs_backup for mount in mounts)
-    )
-
-
-def mounts_by_volume(state: State) -> dict[str, list[Volume]]:
-    """Return the `volume` blocks of all deployed services and tasks, by volume name."""
-    specs: list[Workload | None] = [state.live_spec(name) for name in sorted(state.services)]
-    specs += [state.task_specs.get(task.spec_hash) for task in state.tasks.values()]
-    mounts: dict[str, list[Volume]] = {}
-    for spec in specs:
-        for volume in persistent_volumes(spec):
-            mounts.setdefault(volume.name, []).append(volume)
-    return mounts
 
 
 def find_unscheduled_volumes(state: State) -> dict[str, VolumeBackupSpec]:

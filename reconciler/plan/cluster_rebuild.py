@@ -18,7 +18,8 @@ from reconciler.fsm.state_records import (
     persistent_volumes,
 )
 from reconciler.language.spec import ServiceSpec, TaskSpec
-from reconciler.plan.backups import find_backup_policy, missing_image_hints, mounts_by_volume
+from reconciler.plan.backup_needs import mounts_by_volume
+from reconciler.plan.backups import find_backup_policy, missing_image_hints
 from reconciler.plan.capacity import find_node_for_replica_or_none, find_node_for_task_run
 from reconciler.plan.deploy_plan import group_by_dependency_level
 from reconciler.plan.maintenance import format_maintenance_warning, list_maintenance_modes

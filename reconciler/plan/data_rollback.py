@@ -185,8 +185,9 @@ def _select_attempts(state: State, name: str, to: int | None) -> Sequence[Upgrad
     if not records:
         raise Conflict(
             f"cannot roll back {name} with its data: no upgrade of it has a backup",
-            hint="only a deploy that changes the image of a service with an `upgrade` block makes "
-            f"one; to go back without the data, run: mill rollback {name}",
+            hint="mill makes one before a new image of a service with an `upgrade` block, or with "
+            "someone else's image and a volume; to go back without the data, run: mill rollback "
+            + name,
         )
     numbers = [dict(record.revisions)[name].number for record in records]
     choices = {

@@ -10,10 +10,10 @@ from collections.abc import Iterator
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import VolumeBackups
 from reconciler.language.spec import VolumeBackupSpec
+from reconciler.plan.backup_needs import IMPLIED_BACKUP_FORMAT
 from reconciler.plan.backup_retention import DAY_MS
 from reconciler.plan.backup_verification import find_competing_work
 from reconciler.plan.backups import (
-    IMPLIED_BACKUP_FORMAT,
     BackupProblem,
     backup_schedule_start_ms,
     describe_missed_backup,

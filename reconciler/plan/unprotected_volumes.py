@@ -8,6 +8,7 @@ from typing import NamedTuple
 from reconciler.fsm.apply_backups import restored_lineage_id
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import CLUSTER_BACKUP_KEY, VolumeBackups, VolumeRecord
+from reconciler.plan.backup_needs import mounts_by_volume, needs_backup
 from reconciler.plan.backups import (
     NO_STORE_HINT,
     NO_STORE_MESSAGE,
@@ -16,8 +17,6 @@ from reconciler.plan.backups import (
     find_nightly_backups,
     find_volumes_to_back_up_in_new_store,
     list_volumes_that_lack_a_store,
-    mounts_by_volume,
-    needs_backup,
 )
 from reconciler.plan.first_starts import is_volume_in_deploy
 

@@ -1,6 +1,7 @@
 """Recognize upgrades, and decide which backups and old versions they keep. Pure.
 
-An upgrade is a deploy that changes the digest of a service with an `upgrade` block.
+An upgrade is a deploy that changes the digest of a service with an `upgrade` block. It is *implied*
+for a service without that block that `third_party_services.py` recognizes.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from reconciler.fsm.apply_volumes import services_using_volumes
 from reconciler.fsm.image_build_inputs import workload_image_and_digest
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
+    BackupJob,
     Deploy,
     DeployTrigger,
     KeptTaskVersion,
@@ -22,19 +24,29 @@ from reconciler.fsm.state_records import (
 from reconciler.fsm.upgrade_records import MANIFEST_ORIGINS
 from reconciler.language.image_tags import parse_written_tag
 from reconciler.language.spec import ServiceSpec, Workload
+from reconciler.plan.backup_needs import IMPLIED_BACKUP_FORMAT, is_backup_declined, mounts_by_volume
+from reconciler.plan.third_party_services import (
+    find_revisions_that_followed_tag,
+    has_implied_upgrades,
+)
 
 KEPT_UPGRADES = 2
 """How many of a service's completed upgrades keep their backups. So does the last one that changed
 the tag, because a bot may bump the digest twice before anyone notices a problem."""
+MAX_OPTIONAL_BACKUP_SILENCE_S = 30
+"""How long an implied upgrade waits for a silent store, node or other job."""
 
 
 def is_upgrade(state: State, spec: Workload | None, digest: str) -> bool:
-    """Return True if a service would be upgraded to `digest`, which is "" before a build.
-
-    A new service may be a renamed one, so it is compared with the services that have its volumes.
+    """Return True if `digest`, which is "" before a build, is new for a service with an `upgrade`
+    block.
     """
-    if not isinstance(spec, ServiceSpec) or spec.upgrade is None:
-        return False
+    has_block = isinstance(spec, ServiceSpec) and spec.upgrade is not None
+    return has_block and spec is not None and _is_new_image(state, spec, digest)
+
+
+def _is_new_image(state: State, spec: Workload, digest: str) -> bool:
+    """A new service may be a renamed one, so it is compared with those that have its volumes."""
     if live := state.live_revision(spec.name):
         return live.digest != digest
     owners = services_using_volumes(state, (volume.name for volume in persistent_volumes(spec)))
@@ -44,8 +56,20 @@ def is_upgrade(state: State, spec: Workload | None, digest: str) -> bool:
 
 def needs_backup(state: State, origin: DeployTrigger, spec: Workload | None, digest: str) -> bool:
     """Return True for an upgrade that a backup precedes. Rollbacks and previews take none."""
-    is_preview = spec is not None and spec.preview_alias is not None
-    return origin.kind in MANIFEST_ORIGINS and not is_preview and is_upgrade(state, spec, digest)
+    if origin.kind not in MANIFEST_ORIGINS or not isinstance(spec, ServiceSpec):
+        return False
+    if spec.preview_alias is not None:
+        return False
+    if spec.upgrade is not None:
+        return _is_new_image(state, spec, digest)
+    return (
+        has_implied_upgrades(spec)
+        and state.store is not None
+        and not state.drill
+        and state.all_nodes_support_format(IMPLIED_BACKUP_FORMAT)
+        and _is_new_image(state, spec, digest)
+        and bool(list_volumes_to_back_up(state, spec))
+    )
 
 
 def list_unrecorded_upgrades(state: State, deploy: Deploy) -> list[ServiceChange]:
@@ -56,14 +80,55 @@ def list_unrecorded_upgrades(state: State, deploy: Deploy) -> list[ServiceChange
         change
         for change in deploy.changes
         if change.action in ("create", "update")
-        and needs_backup(state, deploy.origin, state.specs.get(change.spec_hash), change.digest)
+        and needs_backup(
+            state, deploy.origin, spec := state.specs.get(change.spec_hash), change.digest
+        )
+        and not (has_implied_upgrades(spec) and _has_begun(state, deploy))
     ]
+
+
+def _has_begun(state: State, deploy: Deploy) -> bool:
+    """Return True if it is too late for a backup of the old data, as if the store is new."""
+    return bool(deploy.vacated) or any(run.deploy == deploy.id for run in state.runs.values())
+
+
+def list_upgrade_volumes(state: State, spec: ServiceSpec) -> tuple[str, ...]:
+    """Return the volumes that an `upgrade` block names or implies.
+
+    The new image cannot migrate a read-only volume, and going back would undo its writer's work.
+    """
+    if spec.upgrade is not None:
+        return spec.upgrade_volume_names
+    mounts = mounts_by_volume(state)
+    return tuple(
+        volume.name
+        for volume in persistent_volumes(spec)
+        if volume.needs_backup
+        and not volume.read_only
+        and not is_backup_declined([volume, *mounts.get(volume.name, ())])
+    )
 
 
 def list_volumes_to_back_up(state: State, spec: ServiceSpec) -> list[str]:
     """Return the volumes that precede a service's upgrade. A new volume has nothing to save."""
-    records = (state.volumes.get(name) for name in spec.upgrade_volume_names)
+    records = (state.volumes.get(name) for name in list_upgrade_volumes(state, spec))
     return [record.name for record in records if record and (record.has_data or record.is_held)]
+
+
+def find_service_that_requires_backup(state: State, deploy: Deploy, volume: str) -> str:
+    """Return a service whose `upgrade` block stops the deploy without this backup, or ""."""
+    for change in list_unrecorded_upgrades(state, deploy):
+        if volume in state.specs[change.spec_hash].upgrade_volume_names:
+            return change.service
+    return ""
+
+
+def is_optional_backup(state: State, volume: str, job: BackupJob) -> bool:
+    """Return True if a job precedes only implied upgrades, which go on without it."""
+    deploy = state.deploys.get(job.deploy)
+    if deploy is None or job.kind != "backup":
+        return False
+    return not find_service_that_requires_backup(state, deploy, volume)
 
 
 def list_missing_backups(state: State, deploy: Deploy) -> list[str]:
@@ -117,8 +182,8 @@ def list_workloads_with_image(
 
 
 def find_kept_digests(specs: Sequence[Workload], state: State) -> dict[str, str]:
-    """Return the digest of each workload of a manifest that an `upgrade` block keeps from following
-    its tag.
+    """Return the digest of each workload of a manifest that must not follow its tag, because it
+    has the image of a service whose upgrades need a backup.
     """
     declared = {spec.name for spec in specs}
     candidates = [*specs]
@@ -126,7 +191,7 @@ def find_kept_digests(specs: Sequence[Workload], state: State) -> dict[str, str]
     # A hotfix may have only a part of its stack, and a service may have been renamed.
     for name in state.services.keys() - declared:
         live = state.live_spec(name)
-        if live is None or live.upgrade is None:
+        if live is None or not _pins_image(state, live):
             continue
         shares_data = any(volume.name in volumes for volume in persistent_volumes(live))
         if shares_data or not declared.isdisjoint(list_stack_workloads(state, name)):
@@ -134,15 +199,21 @@ def find_kept_digests(specs: Sequence[Workload], state: State) -> dict[str, str]
     digest_by_image = {}
     for spec in sorted(candidates, key=lambda spec: spec.name):
         image, digest = workload_image_and_digest(state, spec.name)
-        has_block = isinstance(spec, ServiceSpec) and spec.upgrade is not None
-        if has_block and image == spec.image and _keeps_digest(spec):
+        if image == spec.image and _keeps_digest(spec) and _pins_image(state, spec):
             digest_by_image[image] = digest
     kept = {}
     for spec in specs:
-        if spec.image in digest_by_image and _keeps_digest(spec):
+        is_follower = has_implied_upgrades(spec) and not _pins_image(state, spec)
+        if spec.image in digest_by_image and _keeps_digest(spec) and not is_follower:
             image, digest = workload_image_and_digest(state, spec.name)
             kept[spec.name] = digest if image == spec.image else digest_by_image[spec.image]
     return kept
+
+
+def _pins_image(state: State, spec: Workload) -> bool:
+    if has_implied_upgrades(spec):
+        return not find_revisions_that_followed_tag(state, spec)
+    return isinstance(spec, ServiceSpec) and spec.upgrade is not None
 
 
 def _keeps_digest(spec: Workload) -> bool:
@@ -183,6 +254,7 @@ def add_upgrade_record(
         backups=backups,
         skipped=tuple(sorted({*volumes} - {backup.volume for backup in backups})),
         is_data_suspect=bool(kept) and _may_have_migrated_data(state, name, kept[-1]),
+        is_implied=spec.upgrade is None,
     )
     return (*kept, record)
 
@@ -271,8 +343,13 @@ def list_pinned_backups(state: State, volume: str) -> tuple[str, ...]:
 
 
 def find_pinned_revisions(state: State) -> dict[str, set[int]]:
-    """Map services to the numbers of the revisions that belong to the backups of upgrades."""
+    """Map services to the numbers of the revisions that belong to the backups of upgrades, or that
+    show that the service follows its tag.
+    """
     numbers: dict[str, set[int]] = {}
+    for name in state.services:
+        if (spec := state.live_spec(name)) and has_implied_upgrades(spec):
+            numbers[name] = {item.number for item in find_revisions_that_followed_tag(state, spec)}
     for _, record in _iter_kept_upgrades(state):
         for name, revision in record.revisions if record.backups else ():
             numbers.setdefault(name, set()).add(revision.number)

@@ -54,14 +54,14 @@ def test_known_image_gets_the_block_and_no_watch(image: str) -> None:
         "build: ., image: grafana/grafana",
     ],
 )
-def test_other_image_keeps_its_watch_and_gets_a_comment_only_with_a_volume(source: str) -> None:
+def test_other_image_keeps_its_watch_and_gets_no_block(source: str) -> None:
     text = stack(f"web: {{{source}, ports: ['80:80']}}")
     web = import_service(text)
     assert (web.upgrade, web.volumes, web.watch_ms) == (None, (), 60_000)
     assert ADVICE not in run_import(text).text
     text = stack(f"web: {{{source}, volumes: ['data:/data']}}")
     assert import_service(text).upgrade is None
-    assert ADVICE in run_import(text).text
+    assert ADVICE not in run_import(text).text
 
 
 @pytest.mark.parametrize(

@@ -49,6 +49,7 @@ IGNORED_FACTS = (
     "task_specs",
     "unhealthy_routing",
     "unhealthy_at_start",
+    "upgrades",
     "tolerated_image_volumes",
 )
 """The parts of the state that follow from fields which an older release ignores."""
@@ -188,6 +189,24 @@ def return_a_service(world: World) -> State:
     return state
 
 
+def upgrade_an_app(world: World) -> State:
+    """Release a new version of someone else's image with a volume, which is backed up first."""
+    manifest = (
+        'service "notes" { image = "registry.test/notes:%d"; QUICK\n'
+        '  volume "notes" { path = "/data"; size = "1Gi" } }\n'
+    )
+    for tag in (1, 2):
+        world.write({"notes/app.mill": manifest % tag})
+        commit = world.push("Change the app")
+        if tag == 1:
+            world.run(f"mill git add notes {REPOSITORY} --path notes")
+        world.run("mill git sync notes", f"mill git wait notes --commit {commit}")
+    state = world.cluster.processes[world.cluster.log.leader].node.ledger.state
+    assert [record.is_implied for record in state.services["notes"].upgrades] == [True]
+    assert state.format <= WAY_BACK_FORMAT
+    return state
+
+
 def list_differences(first: object, second: object, path: str = "") -> Iterator[str]:
     if isinstance(first, dict) and isinstance(second, dict):
         for key in sorted((first | second).keys() - set(IGNORED_FACTS)):
@@ -226,7 +245,14 @@ def test_quick_merges_need_no_new_format(world: World) -> None:
 
 @pytest.mark.parametrize(
     "work",
-    [do_ordinary_work, merge_quickly, work_beside_a_suspect, cancel_a_commit, return_a_service],
+    [
+        do_ordinary_work,
+        merge_quickly,
+        work_beside_a_suspect,
+        cancel_a_commit,
+        return_a_service,
+        upgrade_an_app,
+    ],
 )
 def test_previous_release_computes_the_same_state(
     world: World, tmp_path: Path, work: Callable[[World], State]

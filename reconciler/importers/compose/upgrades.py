@@ -60,7 +60,7 @@ def add_upgrade_blocks(
 
 
 def _advise_upgrade_block(app: ImportedService, databases: list[ImportedService]) -> None:
-    """Suggest an `upgrade` block for an unknown image.
+    """Suggest an `upgrade` block for an unknown image that uses a database.
 
     The block is not added automatically, because the image may be the team's own.
     """
@@ -68,10 +68,6 @@ def _advise_upgrade_block(app: ImportedService, databases: list[ImportedService]
     is_own = app.is_own_image or app.get_yaml_node("build") is not None
     names = {name for database in databases for name in _list_data_volumes(database)}
     if not names or _DATABASE_TOOL_RE.search(app.base) or _POOLER_RE.search(app.base):
-        if has_volume:
-            app.block.add_comment(
-                "If a new image may migrate the data in a volume, add `upgrade { }`."
-            )
         return
     volumes = format_literal(sorted({*names, *_list_data_volumes(app)}))
     step = "replace the `watch` settings with" if "watch" in app.block.attributes else "add"

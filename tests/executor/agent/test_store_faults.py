@@ -152,3 +152,13 @@ async def test_pause_is_limited_if_the_node_has_no_room_for_a_copy(
         assert not node.containers.is_paused
     finally:
         subprocess.run(["umount", "--lazy", node.volumes], check=True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_silent_at_once", [True, False])
+async def test_optional_backup_gives_up_on_a_silent_store(
+    node: BackupTestNode, s3: FaultyS3, volume: Path, is_silent_at_once: bool
+) -> None:
+    s3.fault = (lambda *_: s3.may_answer.wait() and None) if is_silent_at_once else s3.stall_uploads
+    report = await node.back_up("one", max_silence_s=3)
+    assert "did not respond within 3 s" in report.error

@@ -40,7 +40,7 @@ READ_BY = {
     "service.disposable_paths": "executor/leader/volumes/rescue_advice.py",
     "service.standby": "plan/rollout_strategy.py",
     "service.watch_errors": "executor/leader/lifecycle/error_rate_monitor.py",
-    "volume.backup": "plan/backups.py",
+    "volume.backup": "plan/backup_needs.py",
     "service.pull": "executor/leader/admission/image_resolver.py",
     "service.follow": "git/sources/image_tag_updates.py",
     "task.pull": "executor/leader/admission/image_resolver.py",

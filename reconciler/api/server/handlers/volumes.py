@@ -44,11 +44,12 @@ from reconciler.executor.rpc.messages import OrphanedVolumeReport
 from reconciler.fsm.apply_volumes import services_using_volumes
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import VolumeBackups, VolumeRecord, persistent_volumes
+from reconciler.plan.backup_needs import mounts_by_volume, needs_backup
 from reconciler.plan.backup_verification import (
     find_backup_kept_beyond_limit,
     find_verification_problem,
 )
-from reconciler.plan.backups import find_nightly_backups, mounts_by_volume, needs_backup
+from reconciler.plan.backups import find_nightly_backups
 from reconciler.plan.first_starts import is_volume_in_deploy
 from reconciler.plan.restore_warnings import (
     warn_about_migrations_newer_than_data,

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import math
 import secrets
 import shutil
 import threading
@@ -268,8 +269,11 @@ class BackupJobRunner:
 
     async def _dispatch(self, request: BackupJobRequest, job: _BackupJob) -> BackupJobReport:
         is_restore = isinstance(request, VolumeRestoreRequest | ImageRestoreRequest)
+        max_silence_s = math.inf
+        if isinstance(request, VolumeBackupRequest) and request.max_silence_s:
+            max_silence_s = request.max_silence_s
         repository = dataclasses.replace(
-            await self._open_repository(request.place),
+            await self._open_repository(request.place, max_silence_s),
             read_only=request.place.read_only or is_restore,
             on_status=job.report_store_status,
         )
@@ -307,7 +311,9 @@ class BackupJobRunner:
             case _:
                 assert_never(request)
 
-    async def _open_repository(self, config: ResticRepositoryConfig) -> restic.ResticRepository:
+    async def _open_repository(
+        self, config: ResticRepositoryConfig, max_silence_s: float = math.inf
+    ) -> restic.ResticRepository:
         """Return the repository with its credentials decrypted.
 
         Raises BackupStoreError if a local store is missing or is not the configured one. Its disk
@@ -315,7 +321,14 @@ class BackupJobRunner:
         """
         store = config.store
         if store.startswith("/"):  # A network mount may hang, which must not stop the agent.
-            await asyncio.to_thread(_check_store_directory, config)
+            try:
+                async with asyncio.timeout(None if math.isinf(max_silence_s) else max_silence_s):
+                    await asyncio.to_thread(_check_store_directory, config)
+            except TimeoutError:
+                raise restic.StoreTimeoutError(
+                    f"backup store {store} did not respond within {max_silence_s:.0f} s",
+                    hint="check its mount on this node",
+                ) from None
         password = decrypt_secret_value(self._key, config.password.name, config.password)
         return restic.ResticRepository(
             store,
@@ -324,6 +337,7 @@ class BackupJobRunner:
             self._decrypt_key(config),
             config.read_only,
             config.keeps_all,
+            max_silence_s=max_silence_s,
         ).in_subdirectory(config.name)
 
     # -- volumes ---------------------------------------------------------------------------------
@@ -363,7 +377,9 @@ class BackupJobRunner:
             started_at = datetime.now(UTC)  # restic dates a snapshot by its start, too
             store = self._store_dump if request.command else self._store_files
             back_up = partial(store, request, repository, tags, job)
-            if request.is_implied and repository.location.startswith("/"):
+            if (request.is_implied or request.max_silence_s) and repository.location.startswith(
+                "/"
+            ):
                 min_bytes = 0 if snapshots else await self._estimate_first_backup_bytes(request)
                 summary = await back_up_within_room(repository, back_up, min_bytes)
             else:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import os
 import re
 import shlex
@@ -168,6 +169,8 @@ class ResticRepository:
     on_status: Callable[[str], None] = field(default=lambda _: None, repr=False, compare=False)
     restore_bytes: int = field(default=0, compare=False)
     """The size of the snapshot that is being restored, as the total for `on_status`."""
+    max_silence_s: float = field(default=math.inf, compare=False)
+    """Shortens the timeouts for opening the store, and for a transfer that has stalled."""
 
     def in_subdirectory(self, name: str) -> ResticRepository:
         """Return the repository in a subdirectory of this location."""
@@ -496,6 +499,8 @@ async def _run_restic(
         args = (*args, "--no-lock")
     with contextlib.suppress(OSError):  # On a read-only disk, restic works without its cache.
         repository.state_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+    if timeout_s <= OPEN_TIMEOUT_S:
+        timeout_s = min(timeout_s, repository.max_silence_s)
     stderr_lines: list[str] = []
     stdout = bytearray()
     verb = {"backup": "read", "restore": "restored", "dump": "restored"}.get(args[0], "")
@@ -531,7 +536,9 @@ async def _run_restic(
         # An interrupted prune removes its lock, which would otherwise block the other nodes.
         stop = partial(_interrupt if args[0] == "forget" else _kill, process)
         watcher = asyncio.create_task(
-            activity.watch_until_stalled(process.pid, repository.on_status)
+            activity.watch_until_stalled(
+                process.pid, repository.on_status, repository.max_silence_s
+            )
         )
         reader = asyncio.create_task(_read_stdout(process.stdout, collect))
         try:
@@ -544,7 +551,8 @@ async def _run_restic(
                 )
                 code = await process.wait()
             if code and watcher.done():
-                raise _describe_timeout(repository, stderr_lines, restic_activity.STALL_TIMEOUT_S)
+                stalled_s = min(restic_activity.STALL_TIMEOUT_S, repository.max_silence_s)
+                raise _describe_timeout(repository, stderr_lines, stalled_s)
         except TimeoutError:
             raise _describe_timeout(repository, stderr_lines, timeout_s) from None
         finally:

@@ -62,13 +62,15 @@ class ResticActivity:
         finally:
             self._is_waiting_for_peer = False
 
-    async def watch_until_stalled(self, pid: int, on_status: Callable[[str], None]) -> None:
+    async def watch_until_stalled(
+        self, pid: int, on_status: Callable[[str], None], max_silence_s: float
+    ) -> None:
         """Pass the status to `on_status` now and then. Return once the process has stalled."""
         clock = asyncio.get_running_loop().time
         started_at = progressed_at = reported_at = clock()
         last_io_bytes = 0
         last_status = ""
-        while clock() - progressed_at < STALL_TIMEOUT_S:
+        while clock() - progressed_at < min(STALL_TIMEOUT_S, max_silence_s):
             await asyncio.sleep(POLL_INTERVAL_S)
             now = clock()
             counters = _read_io_counters(pid)

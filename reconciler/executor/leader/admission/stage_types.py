@@ -150,7 +150,7 @@ class ResolvedDeploy(AuthorizedDeploy, frozen=True):
     """The result of `resolve`. The digest of an image that must be built first is "".
 
     The workloads in `looked_up` have the image that their tag names now, and those in `promoted`
-    have the image of the earlier stage. Those in `kept` stay on the image of an `upgrade` block.
+    have the image of the earlier stage. Those in `kept` stay on their image until an upgrade.
     """
 
     services: Sequence[DesiredService]

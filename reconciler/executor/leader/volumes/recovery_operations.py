@@ -23,11 +23,11 @@ from reconciler.executor.requests import BackupJobProgress
 from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import BackupJob, VolumeBackups, VolumeRecord, VolumeRecovery
+from reconciler.plan.backup_needs import mounts_by_volume
 from reconciler.plan.backups import (
     NO_STORE_HINT,
     NO_STORE_MESSAGE,
     find_backup_location,
-    mounts_by_volume,
     restorable_volumes,
 )
 from reconciler.plan.restore_warnings import (

@@ -13,9 +13,16 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.apply_volumes import describe_held_volume
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, DeployFailure, VolumeBackups
-from reconciler.plan.backups import NO_STORE_MESSAGE, find_backup_location, find_backup_policy
+from reconciler.plan.backups import (
+    NO_STORE_MESSAGE,
+    find_backup_location,
+    find_backup_policy,
+    format_time,
+)
 from reconciler.plan.upgrades import (
+    MAX_OPTIONAL_BACKUP_SILENCE_S,
     add_upgrade_record,
+    find_service_that_requires_backup,
     list_missing_backups,
     list_unrecorded_upgrades,
 )
@@ -27,7 +34,8 @@ RECOVERY_TIMEOUT_S = 15.0
 async def back_up_before_upgrades(backups: BackupOperations, ctx: DeployContext) -> None:
     """Back up the volumes of a deploy's upgrades, and record them as their way back.
 
-    Raises DeployFailedError, inside an exception group, if a backup fails.
+    Raises DeployFailedError, inside an exception group, if the backup for an `upgrade` block
+    fails. An implied upgrade goes on without its backup.
     """
     async with asyncio.TaskGroup() as group:
         for volume in list_missing_backups(ctx.ledger.state, ctx.current_deploy_record):
@@ -78,18 +86,21 @@ async def _back_up(backups: BackupOperations, ctx: DeployContext, volume: str) -
         if volume not in list_missing_backups(state, ctx.current_deploy_record):
             return
         last = state.backups.get(volume, VolumeBackups()).last
+        service = find_service_that_requires_backup(state, ctx.current_deploy_record, volume)
         if last is not None and last.id == job_id:
-            raise _build_failure(ctx, volume, last.error)
+            if service:
+                raise _build_failure(service, volume, last.error)
+            await _skip_backup(ctx, volume, last.error)
+            return
         if obstacle := _find_lasting_obstacle(state, volume) or await _wait_for_data(ctx, volume):
-            warning = f"volume {volume} is not backed up before this upgrade: {obstacle}"
-            await announce(ctx, warning, keep=True)
+            await _skip_backup(ctx, volume, obstacle)
             return
         if not is_ready_for_job(ledger.state, volume):
             await announce(ctx, f"the upgrade waits for another job of volume {volume}")
-            await ledger.wait_until(
-                lambda state: is_ready_for_job(state, volume) or bool(_find_outage(state, volume))
-            )
-            continue
+            if await _wait_for_other_job(backups, volume) or service:
+                continue
+            await _skip_backup(ctx, volume, "its other job makes no progress")
+            return
         location, secret = find_backup_location(ledger.state, volume)
         command = c.BeginBackupJob(
             job=job_id,
@@ -102,6 +113,27 @@ async def _back_up(backups: BackupOperations, ctx: DeployContext, volume: str) -
         )
         if await ctx.try_propose_command(command):
             await announce(ctx, f"backing up volume {volume} before the upgrade")
+
+
+async def _wait_for_other_job(backups: BackupOperations, volume: str) -> bool:
+    """Wait a while for a volume's job or move. Return False if it has made no progress."""
+    job = backups.ledger.state.backups.get(volume, VolumeBackups()).job
+    step = backups.job_progress(job.id) if job else ""
+    has_ended = await backups.ledger.wait_until_or_timeout(
+        MAX_OPTIONAL_BACKUP_SILENCE_S,
+        lambda state: is_ready_for_job(state, volume) or bool(_find_outage(state, volume)),
+    )
+    return bool(has_ended) or (job is not None and backups.job_progress(job.id) != step)
+
+
+async def _skip_backup(ctx: DeployContext, volume: str, reason: str) -> None:
+    """Warn that the upgrade goes on without a volume's backup, and name the newest one."""
+    warning = f"volume {volume} is not backed up before this upgrade: {reason}"
+    if newest := ctx.ledger.state.backups.get(volume, VolumeBackups()).newest_snapshot:
+        warning += f"; its newest backup is {newest.id}, from {format_time(newest.at_ms)}"
+    else:
+        warning += "; it has no earlier backup"
+    await announce(ctx, warning, keep=True)
 
 
 def _find_lasting_obstacle(state: State, volume: str) -> str:
@@ -135,13 +167,7 @@ async def _wait_for_data(ctx: DeployContext, volume: str) -> str:
     return _find_outage(ctx.ledger.state, volume)
 
 
-def _build_failure(ctx: DeployContext, volume: str, error: str) -> DeployFailedError:
-    changes = list_unrecorded_upgrades(ctx.ledger.state, ctx.current_deploy_record)
-    service = next(
-        change.service
-        for change in changes
-        if volume in ctx.get_service_spec(change).upgrade_volume_names
-    )
+def _build_failure(service: str, volume: str, error: str) -> DeployFailedError:
     reason = (
         f"cannot back up volume {volume} before the upgrade of {service}, so nothing was changed: "
         f"{error}. To upgrade without a backup, write `backup = []` in its `upgrade` block"
