@@ -513,6 +513,11 @@ class NodeNetworkLayout(msgspec.Struct, frozen=True):
         return self.addresses.overlay_address(self.number)
 
     @property
+    def public_client_address(self) -> str:
+        """Return the address from which the node forwards the outside clients of raw ports."""
+        return self.addresses.public_client_address(self.number)
+
+    @property
     def machine_address(self) -> str:
         """Return the source address of the machine's own traffic to containers on any node."""
         return self.addresses.machine_address(self.number)

@@ -87,6 +87,7 @@ async def ensure_node_network(layout: NodeNetworkLayout) -> None:
         f"src {layout.gateway}",
         f"route replace local {layout.addresses.service_network} dev lo",
         f"route replace local {NAME_SERVER_ADDRESS} dev lo",
+        f"route replace local {layout.public_client_address} dev lo",
     )
     links = await asyncio.to_thread(list_container_links, layout)
     with contextlib.suppress(DeviceMissingError):  # a container has just been removed
@@ -130,8 +131,12 @@ async def ensure_routes_to_peer_nodes(
             await host_uplink_and_routes.ensure_peer_routes(
                 layout,
                 {
-                    addresses.node_subnet(number): f"via {addresses.overlay_address(number)}"
+                    prefix: f"via {addresses.overlay_address(number)}"
                     for number in others
+                    for prefix in (
+                        addresses.node_subnet(number),
+                        addresses.public_client_address(number),
+                    )
                 },
             )
         case TunnelOverlay():

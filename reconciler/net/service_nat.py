@@ -22,7 +22,7 @@ from operator import itemgetter
 import msgspec
 
 from reconciler.net import nftables
-from reconciler.net.addresses import NAME_SERVER_ADDRESS
+from reconciler.net.addresses import NAME_SERVER_ADDRESS, PUBLIC_CLIENT_NETWORK
 from reconciler.net.bypass_connections import BYPASS_MARK
 from reconciler.net.conntrack import delete_udp_flows
 from reconciler.net.nat_cache_removal import remove_nat_cache
@@ -181,7 +181,13 @@ def build_service_nat_rules(
     the table nor the time per connection grows much with their number.
     """
     node_addresses = ", ".join(
-        (layout.gateway, layout.probe_address, layout.overlay_address, NAME_SERVER_ADDRESS)
+        (
+            layout.gateway,
+            layout.probe_address,
+            layout.overlay_address,
+            layout.public_client_address,
+            NAME_SERVER_ADDRESS,
+        )
     )
     nodes = layout.addresses.overlay_network
     rate = min(MAX_BYPASS_RATE, conntrack_limit // _CONNTRACK_ENTRIES_PER_RATE)
@@ -194,6 +200,8 @@ def build_service_nat_rules(
             # Connections from other nodes are translated only there.
             f"ip saddr {nodes} ip protocol tcp notrack accept",
             f"ip daddr {nodes} ip daddr != {layout.overlay_address} ip protocol tcp notrack accept",
+            f"ip saddr {PUBLIC_CLIENT_NETWORK} ip protocol tcp notrack accept",
+            f"ip daddr {PUBLIC_CLIENT_NETWORK} ip protocol tcp notrack accept",
             # Forwarded packets pass only the rules up to here, which the kernel evaluates inline.
             # This one matches the ports below the ephemeral range.
             "ip protocol tcp tcp dport & 0x8000 == 0 accept",

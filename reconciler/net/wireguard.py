@@ -206,8 +206,8 @@ def _prerequisite_hint(in_kernel: bool) -> str:
 
 
 def _allowed_ips(layout: NodeNetworkLayout, number: int) -> frozenset[str]:
-    """Return the source addresses that a node may use: its containers', its own and
-    its machine's.
+    """Return the source addresses that a node may use: its containers', its own, its machine's
+    and that of the public clients on its raw ports.
     """
     addresses = layout.addresses
     return frozenset(
@@ -215,6 +215,7 @@ def _allowed_ips(layout: NodeNetworkLayout, number: int) -> frozenset[str]:
             addresses.node_subnet(number),
             f"{addresses.overlay_address(number)}/32",
             f"{addresses.machine_address(number)}/32",
+            f"{addresses.public_client_address(number)}/32",
         )
     )
 
@@ -436,7 +437,11 @@ def vxlan_routes(layout: NodeNetworkLayout, peers: Mapping[int, str]) -> dict[st
     return {
         prefix: f"via {addresses.overlay_address(number)}"
         for number in peers
-        for prefix in (addresses.node_subnet(number), addresses.machine_address(number))
+        for prefix in (
+            addresses.node_subnet(number),
+            addresses.machine_address(number),
+            addresses.public_client_address(number),
+        )
     }
 
 

@@ -814,6 +814,7 @@ class NodeServer:
             trusted_proxies=config.trusted_proxies,
             proxy_protocol_from=config.proxy_protocol_from,
             raw_ports_address=config.ports_host,
+            public_client_address=self.layout.public_client_address,
             access_log_enabled=bool(self.access_log_pipes),
         )
         envoy = EnvoyProcess(

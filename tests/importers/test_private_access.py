@@ -1,4 +1,4 @@
-"""An import never exposes a private port, or trusts public clients as private, without a TODO."""
+"""An import never exposes a private port or a protected route."""
 
 from __future__ import annotations
 
@@ -104,12 +104,6 @@ def test_service_without_a_route_gets_no_todo_about_the_proxy() -> None:
     assert "proxy was bound" not in read_todos(run_import(text))
 
 
-def test_private_network_in_application_source_code_keeps_the_listen_block() -> None:
-    files = {"Dockerfile": "FROM w\nCOPY app.py /app/app.py", "app.py": "DENY = '10.0.0.0/8'"}
-    web = import_service(compose(web={"build": ".", "ports": ["25:25"]}), files=files)
-    assert len(web.listens) == 1
-
-
 def test_route_from_a_traefik_label_is_kept_with_a_todo_if_the_port_was_private() -> None:
     text = compose(web={"ports": ["10.0.0.2:8080:8080"], "labels": [LABEL]})
     assert [route.host for route in import_service(text).routes] == ["wiki.example.com"]
@@ -209,120 +203,12 @@ def test_kamal_route_gets_a_todo_if_its_proxy_had_only_private_addresses(
     assert import_service(text, "shop").routes[0].allow == NOBODY * is_reported
 
 
-def import_relay(settings: dict[str, object], config: str = "") -> tuple[int, str]:
-    """Import a server with two raw ports. Return how many are open, and the TODOs."""
-    mount = {"volumes": ["./main.cf:/etc/main.cf"]} if config else {}
-    text = compose(web={"ports": ["25:25", "587:587"], **mount, **settings})
-    files = {"main.cf": config, "Dockerfile": "FROM w\nCOPY main.cf /etc/postfix/main.cf"}
-    return len(import_service(text, files=files).listens), read_todos(run_import(text, files=files))
-
-
-@pytest.mark.parametrize(
-    "variable",
-    [
-        "POSTFIX_mynetworks=127.0.0.0/8,172.16.0.0/12",
-        "RELAY_NETWORKS=:10.0.0.0/8:",
-        "NETWORKS=192.168.1.0/255.255.255.0",
-        "NETWORKS=192.168.1.7/24",
-        "NETWORKS=192.168.0.0",
-        "NETWORKS=192.168.*",
-        "NETWORKS=172.16/12",
-        "NETWORKS=100.64.0.0/10",
-        "NETWORKS=[fd00::]/8",
-        "NETWORKS=fe80::/10",
-        "NETWORKS=[::ffff:10.0.0.0]/104",
-        "NETWORKS=proxy,10.0.0.0/8",
-        "PROXY_ALLOWED_CLIENTS=10.0.0.0/8",
-        "PERMIT_DOCKER=connected-networks",
-    ],
-)
-def test_listen_block_is_commented_out_if_a_variable_names_a_private_network(variable: str) -> None:
-    count, todos = import_relay({"environment": [variable]})
-    assert count == 0
-    assert f"a private network is named in {variable.partition('=')[0]}." in todos
-    assert "every stranger appears with a private address" in todos
-    assert 'listen "tcp" { port = 25 } listen "tcp" { port = 587; to = 587 }' in todos
-    assert "Docker's networks" not in todos
-
-
-@pytest.mark.parametrize(
-    ("settings", "config"),
-    [
-        ({"command": "serve --trusted-proxies 10.0.0.0/8 --relay-for 10.0.0.0/8"}, ""),
-        ({"command": "dnsmasq --local-service"}, ""),
-        ({"entrypoint": ["serve", "--relay-for=10.0.0.0/8"]}, ""),
-        ({}, "mynetworks = 127.0.0.0/8\n  172.16.0.0/12"),
-        ({}, "trusted_proxies = 10.0.0.0/8\nhost all all 10.77.0.0/16 trust"),
-        ({}, '{"proxies": ["10.0.0.0/8"], "relay": ["10.0.0.0/8"]}'),
-        ({"build": ".", "volumes": []}, "mynetworks = 10.0.0.0/8"),
-    ],
-)
-def test_listen_block_is_commented_out_if_a_command_or_file_names_a_private_network(
-    settings: dict[str, object], config: str
-) -> None:
-    count, todos = import_relay(settings, config)
-    assert (count, "a private network is named in" in todos) == (0, True)
-
-
-@pytest.mark.parametrize(
-    ("settings", "config"),
-    [
-        ({"environment": ["TRUSTED_PROXIES=172.16.0.0/12"]}, ""),
-        ({"environment": ["FORWARDED_ALLOW_IPS=172.16.0.0/12"]}, ""),
-        ({"environment": ["CONFIG=a = 1\nrails['trusted_proxies'] = ['172.16.0.0/12']"]}, ""),
-        ({"command": ["serve", "--trust-proxy", "172.16.0.0/12"]}, ""),
-        ({}, "server { set_real_ip_from 172.16.0.0/12; }"),
-        ({}, "http:\n  trusted_proxies:\n    - ::1\n    - fd00::/8\n    - 172.30.33.0/24"),
-    ],
-)
-def test_trusted_proxy_list_keeps_listen_blocks_and_todo_suggests_the_cluster_range(
-    settings: dict[str, object], config: str
-) -> None:
-    count, todos = import_relay(settings, config)
-    assert (count, "by default in 10.0.0.0/8. Write that range" in todos) == (2, True)
-
-
-@pytest.mark.parametrize(
-    "value",
-    [
-        "10.0.0.5",
-        "redis://10.0.0.5/10",
-        "127.0.0.0/8",
-        "203.0.113.0/24",
-        "10.5.1",
-        "10/12",
-        "1.2/8",
-    ],
-)
-def test_variable_that_names_no_private_network_keeps_the_listen_blocks(value: str) -> None:
-    count, _ = import_relay({"environment": [f"PEER={value}"]}, "# mynetworks = 10.0.0.0/8")
-    assert count == 2
-
-
-def test_todo_warns_against_widening_a_docker_address_if_service_has_listen_blocks() -> None:
-    count, todos = import_relay({"environment": ["RELAY_FOR=172.17.0.1"]})
-    assert (count, "Write that range" in todos) == (2, False)
-    assert "RELAY_FOR" in todos
-    assert "Do not write a private range" in todos
-
-
-@pytest.mark.parametrize(
-    "settings",
-    [
-        {"ports": ["2525:2525"]},  # taken for HTTP
-        {"ports": ["127.0.0.1:25:25"]},
-        {"ports": ["192.168.1.2:53:53/udp"]},
-        {"network_mode": "host"},
-    ],
-)
-def test_listen_block_that_is_only_offered_gets_the_warning_of_an_open_relay(
-    settings: dict[str, object],
-) -> None:
-    text = compose(web={**settings, "environment": ["MYNETWORKS=172.16.0.0/12"]})
-    assert import_service(text).listens == ()
-    todos = read_todos(run_import(text))
-    assert "would become an open relay. Before you add a `listen` block" in todos
-    assert "Write that range" not in todos
+def test_mail_relay_that_trusts_dockers_network_keeps_its_ports_and_gets_the_cluster_range() -> (
+    None
+):
+    text = compose(web={"ports": ["25:25", "587:587"], "environment": ["NETWORKS=172.16.0.0/12"]})
+    assert len(import_service(text).listens) == 2
+    assert "by default in 10.0.0.0/8. Write that range" in read_todos(run_import(text))
 
 
 def test_http_only_service_keeps_its_route_and_todo_suggests_the_cluster_range() -> None:
@@ -331,17 +217,6 @@ def test_http_only_service_keeps_its_route_and_todo_suggests_the_cluster_range()
     assert len(import_service(text).routes) == 1
     todos = read_todos(run_import(text))
     assert ("Write that range" in todos, "stranger" in todos) == (True, False)
-
-
-def test_commented_out_ssh_port_keeps_its_sshd_todo_if_a_private_network_is_allowed() -> None:
-    text = compose(web={"ports": ["222:22"], "environment": ["ALLOW=10.0.0.0/8"]})
-    assert import_service(text).listens == ()
-    assert "PerSourcePenalties no" in read_todos(run_import(text))
-
-
-def test_accessory_of_kamal_that_trusts_a_private_network_stays_closed() -> None:
-    relay = "{service: web, image: w, port: 25, env: {clear: {NETWORKS: 172.16.0.0/12}}}"
-    assert import_service(KAMAL + f"accessories: {{mail: {relay}}}").listens == ()
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1", "localhost", "127.1", "${ADDRESS}"])

@@ -84,7 +84,7 @@ def psql_argv(host: str, sql: str) -> list[str]:
 def test_postgres_allow_list_applies_on_both_nodes_and_after_a_reboot_and_a_rollback(
     tmp_path: Path,
 ) -> None:
-    """Only a rollback without `--keep-routes` removes the allow list, and its output says so."""
+    """Only a rollback with `--restore-access` removes the allow list."""
     images = tmp_path / "images"
     images.mkdir()
     with local_registry(images) as url:

@@ -18,7 +18,7 @@ from reconciler.net.netns import create_socket_in_namespace
 from reconciler.net.wireguard import WireGuardKeys, remove_vxlan
 from reconciler.pki.tunnel_keys import TunnelKey, TunnelKeyStore
 from reconciler.util.processes import wait_for_exit
-from tests.net.lab_network import LabNetwork, open_tcp_connection
+from tests.net.lab_network import TIMEOUT_S, LabNetwork, bind_socket, open_tcp_connection
 
 pytestmark = [pytest.mark.containers, pytest.mark.slow]
 
@@ -142,6 +142,36 @@ def test_connection_survives_enabling_encryption_and_key_rotation(
                 lab_network.run_on(number, remove_vxlan(node))
                 lab_network.run_on(number, wireguard.remove_encrypted_tunnels(node, generation - 1))
             assert transfer(PAYLOAD) == PAYLOAD
+
+
+def test_containers_of_both_nodes_answer_a_nodes_address_for_strangers_through_each_tunnel(
+    lab_network: LabNetwork, wireguard_lab: WireGuardLab
+) -> None:
+    lab_network.set_up_nodes(1, 2)
+    containers = {f"10.77.{n}.10": lab_network.create_container(n) for n in (1, 2)}
+    node = lab_network.nodes[1]
+
+    def list_observed_addresses() -> Iterator[str]:
+        for address, netns in containers.items():
+            with (
+                bind_socket(netns, address) as server,
+                create_socket_in_namespace(
+                    node.node_netns_path, socket.AF_INET, socket.SOCK_STREAM
+                ) as client,
+            ):
+                client.settimeout(TIMEOUT_S)
+                client.bind((node.public_client_address, 0))
+                client.connect(server.getsockname())
+                accepted, (source, _) = server.accept()
+                accepted.close()
+                yield source
+
+    assert list(list_observed_addresses()) == ["198.18.0.1"] * 2
+    wireguard_lab.wait_for_handshake(1)
+    for number in (1, 2):
+        wireguard_lab.switch_to_generation(number, 1)
+        lab_network.run_on(number, remove_vxlan(lab_network.nodes[number]))
+    assert list(list_observed_addresses()) == ["198.18.0.1"] * 2
 
 
 def test_running_containers_follow_a_smaller_path_mtu(

@@ -80,7 +80,8 @@ class IngressConfig(msgspec.Struct, frozen=True):
     `netns_path`: the network namespace to listen in, if not Envoy's own. `trusted_proxies`:
     networks whose forwarding headers are trusted. `raw_ports_address`: the address for raw ports,
     if different. `access_log_enabled`: Envoy has a pipe for its access log.
-    `proxy_protocol_from`: networks whose PROXY header is accepted.
+    `proxy_protocol_from`: networks whose PROXY header is accepted. `public_client_address`: the
+    source address of connections to containers for the public clients of raw ports.
     """
 
     address: str
@@ -91,6 +92,7 @@ class IngressConfig(msgspec.Struct, frozen=True):
     raw_ports_address: str = ""
     access_log_enabled: bool = False
     proxy_protocol_from: tuple[str, ...] = ()
+    public_client_address: str = ""
 
     @property
     def ports_by_listener(self) -> dict[str, PortKey]:

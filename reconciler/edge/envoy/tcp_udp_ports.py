@@ -1,7 +1,10 @@
-"""Raw TCP and UDP ports in Envoy: one listener and one cluster each, named only after the port.
+"""Raw TCP and UDP ports in Envoy: one listener and two clusters each, named only after the port.
 
 Moving a port to another service or container port therefore only affects new connections. Changing
 the listener would close its connections a minute later.
+
+The second cluster is for *public clients*, which are outside the private networks. It connects
+from an address that is not private either, so that a server does not trust them as its own network.
 """
 
 from __future__ import annotations
@@ -11,12 +14,14 @@ import contextlib
 import itertools
 import socket
 from collections.abc import Awaitable, Callable, Iterable
+from ipaddress import ip_network
 from typing import Any
 
 import msgspec
 import structlog
 from envoy.config.cluster.v3 import cluster_pb2
 from envoy.config.listener.v3 import listener_pb2
+from envoy.extensions.filters.network.tcp_proxy.v3 import tcp_proxy_pb2
 from envoy.extensions.filters.udp.udp_proxy.v3 import route_pb2, udp_proxy_pb2
 from envoy.extensions.transport_sockets.proxy_protocol.v3 import upstream_proxy_protocol_pb2
 from envoy.extensions.transport_sockets.raw_buffer.v3 import raw_buffer_pb2
@@ -40,6 +45,7 @@ from reconciler.edge.routing_table import (
     UpstreamCluster,
     UpstreamEndpoint,
 )
+from reconciler.net.addresses import PRIVATE_IPV6_NETWORK, PRIVATE_NETWORKS
 
 log = structlog.get_logger()
 
@@ -69,12 +75,41 @@ ALLOW_IPV6_FRAGMENTS = {**ALLOW_IPV4_FRAGMENTS, "level": socket.IPPROTO_IPV6, "n
 forbids fragments, which HTTP/3 requires but which loses every reply above the MTU.
 """
 
+_CHOOSE_PORT_AT_CONNECT = {
+    "level": socket.IPPROTO_IP,
+    "name": 24,
+    "int_value": 1,
+    "state": "STATE_PREBIND",
+}
+"""Set IP_BIND_ADDRESS_NO_PORT. Otherwise, each bound connection takes one of the node's ephemeral
+ports for itself, whatever its destination.
+"""
+
 _EXTENSIONS_URL = "type.googleapis.com/envoy.extensions."
 
 
 def raw_port_resource_name(port: PublishedTcpUdpPort) -> str:
     """Return the name of the Envoy listener and cluster for a published TCP or UDP port."""
     return f"{PORT_NAME_PREFIX}{port.protocol}:{port.number}"
+
+
+def public_client_cluster_name(port: PublishedTcpUdpPort) -> str:
+    """Return the name of a port's cluster for public clients.
+
+    Envoy's counts for the port's own name include it.
+    """
+    return f"{raw_port_resource_name(port)}/public"
+
+
+def _list_public_ranges() -> list[dict[str, Any]]:
+    """Return the ranges of all addresses outside the private networks."""
+    networks: list[Any] = [ip_network("0.0.0.0/0"), ip_network("::/0")]
+    excluded: list[Any] = [*PRIVATE_NETWORKS, PRIVATE_IPV6_NETWORK]
+    for private in excluded:
+        outer = next(network for network in networks if private.network_address in network)
+        networks.remove(outer)
+        networks += outer.address_exclude(private)
+    return [to_cidr_range(str(network)) for network in networks]
 
 
 def virtual_ip_port_listener_name(port: PublishedTcpUdpPort) -> str:
@@ -112,7 +147,44 @@ def build_raw_port_external_listener(port: PublishedTcpUdpPort, ingress: Ingress
     if ranges:
         condition = {"source_prefix_ranges": list(ranges.values())}
         json_format.ParseDict(condition, listener.filter_chains[0].filter_chain_match)
+    elif ingress.public_client_address:
+        _add_route_for_public_clients(listener, port)
     return listener
+
+
+def _add_route_for_public_clients(listener: Any, port: PublishedTcpUdpPort) -> None:
+    """Send a listener's public clients to their own cluster.
+
+    A TCP listener's first chain stays as it is, so that an upgrade closes none of its connections.
+    """
+    cluster = public_client_cluster_name(port)
+    if port.protocol == "tcp":
+        chain = listener.filter_chains.add()
+        chain.CopyFrom(listener.filter_chains[0])
+        proxy = tcp_proxy_pb2.TcpProxy.FromString(chain.filters[0].typed_config.value)
+        proxy.cluster = cluster
+        chain.filters[0].typed_config.Pack(proxy)
+        condition = {"source_prefix_ranges": _list_public_ranges()}
+        json_format.ParseDict(condition, chain.filter_chain_match)
+        return
+    config = listener.listener_filters[0].typed_config
+    udp_proxy = udp_proxy_pb2.UdpProxyConfig.FromString(config.value)
+    source = {"@type": f"{_EXTENSIONS_URL}matching.common_inputs.network.v3.SourceIPInput"}
+    matcher = {
+        "@type": "type.googleapis.com/xds.type.matcher.v3.IPMatcher",
+        "range_matchers": [{"ranges": _list_public_ranges(), "on_match": _route_udp(cluster)}],
+    }
+    tree = {
+        "input": {"name": "source", "typed_config": source},
+        "custom_match": {"name": "networks", "typed_config": matcher},
+    }
+    json_format.ParseDict({"matcher_tree": tree}, udp_proxy.matcher)
+    config.Pack(udp_proxy)
+
+
+def _route_udp(cluster: str) -> dict[str, Any]:
+    route = {"@type": f"{_EXTENSIONS_URL}filters.udp.udp_proxy.v3.Route", "cluster": cluster}
+    return {"action": {"name": "route", "typed_config": route}}
 
 
 def _build_listener(
@@ -122,14 +194,10 @@ def _build_listener(
         return build_tcp_proxy_listener(
             name, address, raw_port_resource_name(port), exclusive=exclusive
         )
-    route = {
-        "@type": f"{_EXTENSIONS_URL}filters.udp.udp_proxy.v3.Route",
-        "cluster": raw_port_resource_name(port),
-    }
     proxy = {
         "@type": f"{_EXTENSIONS_URL}filters.udp.udp_proxy.v3.UdpProxyConfig",
         "stat_prefix": "port",
-        "matcher": {"on_no_match": {"action": {"name": "route", "typed_config": route}}},
+        "matcher": {"on_no_match": _route_udp(raw_port_resource_name(port))},
         "idle_timeout": UDP_IDLE_TIMEOUT,
         "upstream_socket_config": {"max_rx_datagram_size": MAX_DATAGRAM_BYTES},
     }
@@ -178,7 +246,23 @@ def build_raw_port_envoy_cluster(port: PublishedTcpUdpPort) -> Any:
     return message
 
 
+def build_public_client_cluster(port: PublishedTcpUdpPort, source_address: str) -> Any:
+    """Build a port's cluster for public clients. With the PROXY protocol, the server knows each
+    client, and accepts the header only from the usual address.
+    """
+    message = build_raw_port_envoy_cluster(port)
+    message.name = public_client_cluster_name(port)
+    if port.can_mark_public_clients and not port.proxy_protocol:
+        bind = {
+            "source_address": {"address": source_address, "port_value": 0},
+            "socket_options": [_CHOOSE_PORT_AT_CONNECT],
+        }
+        json_format.ParseDict(bind, message.upstream_bind_config)
+    return message
+
+
 def build_raw_port_endpoints(
+    name: str,
     port: PublishedTcpUdpPort,
     upstream: UpstreamCluster,
     previous: tuple[UpstreamEndpoint, ...] = (),
@@ -194,8 +278,7 @@ def build_raw_port_endpoints(
     )
     held = upstream.held and port.protocol == "tcp"
     return build_cluster_load_assignment(
-        UpstreamCluster(upstream.service, (*endpoints, *previous), held),
-        raw_port_resource_name(port),
+        UpstreamCluster(upstream.service, (*endpoints, *previous), held), name
     )
 
 
@@ -313,7 +396,9 @@ class TcpUdpPortTracker:
                     self._drained |= {
                         key
                         for key, port in self._without_backends.items()
-                        if raw_port_resource_name(port) not in busy
+                        if busy.isdisjoint(
+                            (raw_port_resource_name(port), public_client_cluster_name(port))
+                        )
                     }
             if freed or self._drained & self._without_backends.keys():
                 self._on_change()

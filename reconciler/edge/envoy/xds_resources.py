@@ -40,10 +40,12 @@ from reconciler.edge.envoy.routes import (
     serialize_virtual_host,
 )
 from reconciler.edge.envoy.tcp_udp_ports import (
+    build_public_client_cluster,
     build_raw_port_endpoints,
     build_raw_port_envoy_cluster,
     build_raw_port_external_listener,
     build_raw_port_vip_listener,
+    public_client_cluster_name,
     raw_port_resource_name,
     virtual_ip_port_listener_name,
 )
@@ -317,7 +319,16 @@ class XdsResourceBuilder:
         for name, port in current.items():
             resources[CDS][name] = self._pack_cached(CDS, port, build_raw_port_envoy_cluster)
             key = port, clusters[port.service], tuple(draining.get(name, ()))
-            resources[EDS][name] = self._pack_cached(EDS, key, _build_port_endpoints)
+            resources[EDS][name] = self._pack_cached(EDS, (name, *key), _build_port_endpoints)
+            if self._ingress.public_client_address:
+                twin = public_client_cluster_name(port)
+                resources[CDS][twin] = self._pack_cached(
+                    CDS, (twin, port), self._public_client_cluster
+                )
+                resources[EDS][twin] = self._pack_cached(EDS, (twin, *key), _build_port_endpoints)
+
+    def _public_client_cluster(self, key: tuple[str, PublishedTcpUdpPort]) -> Any:
+        return build_public_client_cluster(key[1], self._ingress.public_client_address)
 
     def _tls_config(self, table: EdgeRoutingTable) -> _TlsConfig | None:
         """Build the TLS secrets, and assign each certificate to an Envoy filter chain or a
@@ -486,7 +497,7 @@ def _pack_cluster(message: Any) -> SerializedXdsResource:
 
 
 def _build_port_endpoints(
-    key: tuple[PublishedTcpUdpPort, UpstreamCluster, tuple[UpstreamEndpoint, ...]],
+    key: tuple[str, PublishedTcpUdpPort, UpstreamCluster, tuple[UpstreamEndpoint, ...]],
 ) -> Any:
     return build_raw_port_endpoints(*key)
 

@@ -5,12 +5,10 @@ from __future__ import annotations
 import posixpath
 import re
 
-from reconciler.importers.compose.dockerfiles import read_copied_files, read_dockerfile
 from reconciler.importers.compose.mounts import read_mounts
 from reconciler.importers.compose.ports import read_mounted_files
 from reconciler.importers.known_images import image_base_name
 from reconciler.importers.manifest_writer import ImportedService, ManifestOutputBlock
-from reconciler.importers.private_networks import has_private_network, split_off_proxy_settings
 from reconciler.net.addresses import NAME_SERVER_ADDRESS
 
 START_DEADLINE = "5m"
@@ -26,9 +24,6 @@ _CLIENT_ADDRESS_USES = {
     3478: "STUN and TURN need the client's address",
     5060: "SIP needs the client's address",
 }
-_CONFIG_FILE_RE = re.compile(r"/etc/.*|.*\.(conf|cf|cnf|cfg|ini|toml|ya?ml|properties)")
-_CLIENTS_LOOK_PRIVATE = "On a raw port, every stranger appears with a private address"
-_LISTEN_OFFER_RE = re.compile(r'\blisten "(tcp|udp)"|`listen` block')
 _EDITED_FILE_RE = re.compile(r"(?i).*\.(db|sqlite3?|log|dat)|(acme|data|db|settings|state)\.json")
 """Files that programs usually write to."""
 
@@ -39,7 +34,6 @@ def add_docker_assumption_todos(services: list[ImportedService]) -> None:
         _add_docker_address_todos(service)
         _add_terminal_todo(service)
         _add_client_address_todos(service)
-        _close_ports_that_trust_private_networks(service)
         _add_written_file_todos(service)
         _add_nested_directory_todos(service, services)
 
@@ -76,84 +70,19 @@ def _list_listen_blocks(service: ImportedService) -> list[ManifestOutputBlock]:
     return [block for block in service.block.blocks if block.kind == "listen"]
 
 
-def _has_raw_port(service: ImportedService) -> bool:
-    """Return True if a service has a `listen` block, or a comment that offers one."""
-    return bool(_list_listen_blocks(service)) or any(
-        map(_LISTEN_OFFER_RE.search, service.block.notes)
-    )
-
-
-def _close_ports_that_trust_private_networks(service: ImportedService) -> None:
-    """Warn of raw ports if the service may trust clients by their network.
-
-    Its `listen` blocks become a part of the TODO.
-    """
-    if not _has_raw_port(service):
-        return
-    copied = read_copied_files(service)
-    config_files = [text for path, text in copied.items() if _CONFIG_FILE_RE.fullmatch(path)]
-    places = _read_settings(service)
-    places["a file of the build"] = _join_without_comments(
-        [read_dockerfile(service), *config_files]
-    )
-    names = [
-        name
-        for name, text in places.items()
-        if has_private_network(split_off_proxy_settings(text)[1])
-    ]
-    if not names:
-        return
-    danger = (
-        f"a private network is named in {', '.join(names)}. {_CLIENTS_LOOK_PRIVATE}, and gets "
-        "the trust of such a network. A mail server would become an open relay."
-    )
-    remedy = (
-        "remove that trust, or limit each tcp port with `allow`, or pass on the client's address "
-        "with `proxy_protocol`"
-    )
-    listens = _list_listen_blocks(service)
-    if not listens:
-        service.block.add_todo(f"{danger} Before you add a `listen` block, {remedy}.")
-        return
-    service.block.blocks = [block for block in service.block.blocks if block.kind != "listen"]
-    lines = ""
-    for block in listens:
-        attributes = "; ".join(f"{name} = {value}" for name, value in block.attributes.items())
-        lines += f'\n  listen "{block.label}" {{ {attributes} }}'
-    service.block.add_todo(
-        f"{danger} So only other services can reach these ports now, by default from 10.0.0.0/8. "
-        f"Before you open them, {remedy}:{lines}"
-    )
-    for note in (note for block in listens for note in block.notes):
-        service.block.add_comment(note)
-
-
 def _add_docker_address_todos(service: ImportedService) -> None:
     places = _read_settings(service)
-    range_places = []
-    address_places = []
-    for name, text in places.items():
-        # On a raw port, the cluster's range is safe only in a list of proxies.
-        range_text, other_text = (
-            split_off_proxy_settings(text) if _has_raw_port(service) else (text, "")
+    # A list of all private ranges also covers the cluster's.
+    if names := [
+        name
+        for name, text in places.items()
+        if _DOCKER_ADDRESS_RE.search(text) and "10.0.0.0/8" not in text
+    ]:
+        service.block.add_todo(
+            f"an address of Docker's networks (172.16.0.0/12) is named in {', '.join(names)}. "
+            "Here containers and the ingress have other addresses, by default in 10.0.0.0/8. Write "
+            "that range, or a service's name."
         )
-        # A list of all private ranges also covers the cluster's.
-        if _DOCKER_ADDRESS_RE.search(range_text) and "10.0.0.0/8" not in range_text:
-            range_places.append(name)
-        if _DOCKER_ADDRESS_RE.search(other_text) and not has_private_network(other_text):
-            address_places.append(name)
-    for names, advice in (
-        (range_places, ", by default in 10.0.0.0/8. Write that range, or a service's name."),
-        (
-            address_places,
-            f". Write a service's name. Do not write a private range. {_CLIENTS_LOOK_PRIVATE}.",
-        ),
-    ):
-        if names:
-            service.block.add_todo(
-                f"an address of Docker's networks (172.16.0.0/12) is named in {', '.join(names)}. "
-                f"Here containers and the ingress have other addresses{advice}"
-            )
     if names := [name for name, text in places.items() if _DOCKER_RESOLVER_RE.search(text)]:
         service.block.add_todo(
             f"Docker's DNS server, 127.0.0.11, is named in {', '.join(names)}. Write "
