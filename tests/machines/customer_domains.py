@@ -97,7 +97,7 @@ class CustomerDomains:
         routes = "\n".join(f'route "{host}" {{ tls = true }}' for host in hosts)
         manifest = f"""service "web" {{
           image = "REG/web:{version}"; port = 3000; cpu = 0.5; memory = "{CONTAINER_MB}M"
-          route "{hosts[0]}" {{ tls = true; path = "/admin"; allow = ["192.0.2.1"] }}
+          route "admin" {{ allow = ["192.0.2.1"] }}
           route "plain" {{ }}
           {routes}
         }}"""
