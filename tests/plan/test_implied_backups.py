@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from reconciler.alarms.inputs import AlarmEvaluationInputs
+from reconciler.alarms.volume_rules import evaluate_backup_alarms
 from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import BackupSnapshot, BackupStore, EncryptedText
@@ -74,6 +76,12 @@ def test_volume_is_nightly_unless_its_manifest_says_otherwise(
     for age_ms, is_named in ((DAY_MS // 2, False), (DAY_MS, is_nightly)):
         names = list_volumes_that_lack_a_store(without_store, state.time_ms + age_ms)
         assert names == ["web-data"] * is_named
+
+
+def test_one_alarm_names_all_volumes_that_lack_a_store() -> None:
+    state = cluster_with(read_service(""), read_service("", "wiki"), has_store=False).state
+    (alarm,) = evaluate_backup_alarms(state, AlarmEvaluationInputs(), state.time_ms + DAY_MS)
+    assert ("web-data" in alarm.summary, "wiki-data" in alarm.summary) == (True, True)
 
 
 def test_previews_unused_volumes_drills_and_older_nodes_get_no_nightly_backup() -> None:

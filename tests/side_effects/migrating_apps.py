@@ -19,6 +19,7 @@ from typing import Any
 import httpx
 import pytest
 
+from reconciler.executor.agent.backups.restic_activity import STALL_TIMEOUT_S
 from reconciler.executor.agent.container_runtime_interface import ContainerExit, ContainerStartError
 from reconciler.executor.leader.rehearsal.simulation_fakes import SimulatedContainer
 from reconciler.executor.rpc.messages import (
@@ -102,6 +103,7 @@ class Disks:
         default_factory=lambda: defaultdict(dict)
     )
     errors: dict[tuple[str, str], str] = field(default_factory=dict)
+    is_store_silent: bool = False
     job_s: float = 0.5
     extra_s: dict[str, float] = field(default_factory=dict)
     pull_s: float = 0.0
@@ -159,6 +161,9 @@ class _MigratingRuntime(OracleRuntime):
     async def _back_up(self, now_ms: Callable[[], int], request: Any) -> BackupJobReport:
         volume = request.place.name.removeprefix("volumes/")
         backups = self.disks.backups[volume]
+        if self.disks.is_store_silent:
+            await asyncio.sleep(request.max_silence_s or STALL_TIMEOUT_S)
+            return BackupJobReport(done=True, error="the store did not respond")
         await asyncio.sleep(self.disks.job_s)
         if error := self.disks.errors.get(("backup", volume)):
             return BackupJobReport(done=True, error=error)

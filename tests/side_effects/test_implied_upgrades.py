@@ -50,7 +50,7 @@ def test_setting_keeps_the_image_and_a_new_tag_has_a_way_back(apps: AppWorld, gi
     assert (get_digest(apps), apps.get_data().notes) == (digest, ["today"])
 
 
-@pytest.mark.parametrize("fault", ["error", "other job"])
+@pytest.mark.parametrize("fault", ["error", "silence", "other job"])
 def test_release_goes_on_without_its_backup_and_names_the_newest(
     apps: AppWorld, fault: str
 ) -> None:
@@ -59,12 +59,16 @@ def test_release_goes_on_without_its_backup_and_names_the_newest(
     (newest,) = apps.disks.backups["pages"]
     if fault == "error":
         apps.disks.errors["backup", "pages"] = "the store is full"
+    elif fault == "silence":
+        apps.disks.is_store_silent = True
     else:
         apps.disks.job_s = 3600
         apps.change('size = "1Gi" }', 'size = "1Gi"; backup { schedule = "* * * * *" } }')
         apps.apply()
         apps.wait_until(apps.has_job)
+    started_s = apps.cluster.loop.time()
     assert f"its newest backup is {newest}" in apps.bump("2")
+    assert apps.cluster.loop.time() - started_s < 60
     assert apps.get_tags() == {"wiki": "2"}
     assert "has no backup of volume pages" in apps.mill("rollback wiki --with-data --yes", 6)
 
