@@ -33,6 +33,7 @@ class Row(NamedTuple):
 
     `field` is what differs in the new containers. Without one, the containers and the image stay.
     `effect` lists what else changes, and `beside` has the statements that the attribute needs.
+    With `keeps_image`, the new containers do not follow the moved tag.
     """
 
     field: str = ""
@@ -40,6 +41,7 @@ class Row(NamedTuple):
     beside: str = ""
     old: str = ""
     new: str = ""
+    keeps_image: bool = False
 
 
 def repeat_row(names: str, row: Row) -> dict[str, Row]:
@@ -133,15 +135,15 @@ ROWS = {
         "template": Row("files", beside='from = "conf/nginx.conf"'),
     },
     "volume": {
-        "path": Row("mounts", beside='size = "1G"', old='path = "/a"'),
+        "path": Row("mounts", beside='size = "1G"', old='path = "/a"', keeps_image=True),
         "ephemeral": Row("mounts,alone", "volumes.*", 'path = "/a"', old='size = "1G"'),
         "size": Row(effect="volumes.size", beside='path = "/a"', old='size = "1G"'),
-        "shared": Row("mounts", beside='path = "/a"; size = "1G"'),
+        "shared": Row("mounts", beside='path = "/a"; size = "1G"', keeps_image=True),
         "read_only": Row("mounts", beside='path = "/a"; size = "1G"'),
-        "backup": Row(effect="volumes.needs_backup", beside='path = "/a"; size = "1G"'),
+        "backup": Row(effect="volumes.{needs_backup,scheduled}", beside='path = "/a"; size = "1G"'),
     },
     "backup": {
-        "schedule": Row(effect="volumes.scheduled"),
+        "schedule": Row(effect="volumes.scheduled", old="schedule = false"),
         "timezone": Row(beside=SCHEDULE),
         **repeat_row("keep keep_daily dump command check verify pause", Row()),
         **repeat_row("restore_command restore_file", Row(beside=DUMP)),
@@ -239,10 +241,10 @@ def list_effects(kind: str, attribute: str) -> list[str]:
     effects = row.effect.split()
     if kind not in COMMIT_ONLY:
         effects.append("*s.revision")
-    if row.field:
-        effects.append("*s.digest")
     if row.field and kind != "task":
-        effects.append(f"container.{{alloc,digest,{row.field}}}")
+        effects.append(f"container.{{alloc,{row.field}}}")
+    if row.field and not row.keeps_image:
+        effects += ["*s.digest"] if kind == "task" else ["*s.digest", "container.digest"]
     return [f"{make_name(kind, attribute)}-all:{effect}" for effect in effects]
 
 

@@ -41,7 +41,7 @@ def test_hotfix_of_one_file_gets_the_variables_that_it_declares(world: World) ->
     with world.expect():
         world.run("mill deploy app.mill --environment staging")
         assert "no file declares it" in world.run("mill deploy db.mill --var mode=a", may_fail=True)
-    with world.expect("db:container.{alloc,digest,env} db:services.digest", in_history("db")):
+    with world.expect("db:container.{alloc,env}", in_history("db")):
         world.run("mill deploy db.mill --var cache=huge")
     assert "huge" in str(world.observe()["db:container.env"])
 
