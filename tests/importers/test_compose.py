@@ -324,6 +324,21 @@ def test_image_data_directory_gets_persistent_volume(
     assert [volume.path for volume in db.volumes if not volume.ephemeral] == [path] * bool(path)
 
 
+@pytest.mark.parametrize(
+    ("keys", "paths"),
+    [
+        ("", ("/data/configdb",)),
+        ("volumes: ['config:/data/configdb']", ()),
+        ("command: mongod --configsvr", ()),
+    ],
+)
+def test_unused_volume_of_mongodb_is_disposable_so_that_its_deploy_is_not_refused(
+    keys: str, paths: tuple[str, ...]
+) -> None:
+    db = import_service(f"services: {{db: {{image: 'mongo:7', {keys}}}}}", "db")
+    assert db.disposable_paths == paths
+
+
 def test_hostname_is_preserved_and_always_set_for_rabbitmq() -> None:
     by_name = import_specs("""
         services:

@@ -39,6 +39,7 @@ from reconciler.importers.yaml_loader import (
     scalar_text,
 )
 from reconciler.language.env_lines import split_env_lines
+from reconciler.language.shared_limits_and_parsers import unmounted_image_volumes
 
 DEFAULT_VOLUME_SIZE = "10Gi"
 MAX_FILES_PER_DIRECTORY = 30
@@ -213,6 +214,16 @@ def convert_mounts(service: ImportedService) -> None:
     known = service.third_party_image
     if known and not any(map(_REDMINE_SERVER_RE.match, service.variables)):
         _add_implicit_data_volume(service, known.second_data_dir, mounted_paths)
+    _cover_mongo_config_directory(service, mounted_paths)
+
+
+def _cover_mongo_config_directory(service: ImportedService, mounted_paths: set[str]) -> None:
+    """Give up the second `VOLUME` of MongoDB's image, which only a config server writes to."""
+    uncovered = tuple(unmounted_image_volumes(["/data/configdb"], mounted_paths))
+    is_config_server = "configsvr" in str(service.block.attributes.get("command"))
+    is_mongo = _find_data_dir(service) == "/data/db"
+    if is_mongo and uncovered and not (service.is_task or is_config_server):
+        service.block.attributes["disposable_paths"] = uncovered
 
 
 def read_mounted_files_by_target(service: ImportedService) -> dict[str, str | None]:
