@@ -34,6 +34,10 @@ async def test_folder_is_validated_listed_and_removed(
     added = await offline.run_async("folder", "set", "media", "/mnt/nas/media/", *options)
     assert added.out == "  media: /mnt/nas/media on node-1, node-2, for web\n", added.err
     assert "/mnt/nas/media" in (await offline.run_async("folder", "list")).out
+    leader = two_node_cluster.nodes[0]
+    first = leader.state.folders["media"].registration
+    await offline.run_async("folder", "set", "media", "/mnt/nas/media", *options)
+    assert leader.state.folders["media"].registration > first, "the nodes learn its mount again"
     for arguments, message in (
         (("/var",), "overlaps the system directory"),
         (("/mnt/../etc",), "must not contain"),

@@ -104,6 +104,7 @@ def test_protected_source_changes_only_by_commit_or_admin(world: StoryWorld) -> 
         "mill git sync prod --retry",
         "mill git sync prod --no-cache",
         "mill git sync prod --allow-empty",
+        "mill git sync prod --allow-unsafe web",
         "mill git sync prod --discard-hotfix",
     ):
         assert_refused(world.bob, command)

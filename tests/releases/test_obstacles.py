@@ -47,6 +47,18 @@ def require_secret(stack: Stack) -> None:
     path.write_text(path.read_text().replace("port ", 'env { KEY = "${secret(key)}" }\nport '))
 
 
+def add_and_drop_volume(stack: Stack) -> None:
+    """Deploy a volume, and remove its block from the checkout."""
+    path = stack.checkout / "db.mill"
+    text = path.read_text()
+    path.write_text(
+        text.replace("  env", '  volume "rows" { path = "/rows"; size = "1Gi" }\n  env')
+    )
+    commit_all(stack)
+    stack.settle()
+    path.write_text(text)
+
+
 def remove(pattern: str) -> Action:
     return lambda stack: stack.git("rm", "-q", pattern)
 
@@ -108,6 +120,7 @@ EVENTS: dict[str, Action] = {
     "release": release_on_terminal,
     "now": "git sync prod --now",
     "allow-empty": "git sync prod --allow-empty",
+    "allow-unsafe": "git sync prod --allow-unsafe db",
     "resolve": "hotfix resolve web",
     "discard": "hotfix discard web",
     "discard-all": "git sync prod --discard-hotfix",
@@ -143,6 +156,7 @@ OBSTACLES = {
         ("scale blog=2", remove("blog.mill"), commit_all), "held", "discard-all"
     ),
     "empty": Obstacle((remove("*.mill"), commit_all), "held", "allow-empty"),
+    "unsafe": Obstacle((add_and_drop_volume, push), "held", "allow-unsafe"),
     "missing-secret": Obstacle((require_secret, push), "failing", "secret"),
 }
 

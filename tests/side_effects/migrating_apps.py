@@ -230,12 +230,12 @@ class AppWorld(World):
         assert result.code == code, result.text
         return result.text
 
-    def apply(self, code: int = 0) -> str:
+    def apply(self, code: int = 0, options: str = "") -> str:
         """Deploy the manifest in the world's way, and return the deploy's output."""
         if not self.follows_git:
-            return self.mill("deploy", code)
+            return self.mill(f"deploy {options}", code)
         commit = self.push("Change the wiki")
-        self.admin.run("mill git sync prod")
+        self.admin.run(f"mill git sync prod {options}")
         return self.mill(f"git wait prod --commit {commit} --timeout 10m", 6 if code else 0)
 
     def bump(self, tag: str, code: int = 0) -> str:

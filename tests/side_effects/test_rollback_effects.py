@@ -82,7 +82,7 @@ def test_rollback_to_another_volume_says_where_the_writes_stay(
     apps.install(WIKI.replace("keep = 1", 'dump = "postgres"'), git=True)
     apps.bump("2")
     apps.change('"pages"', '"pages-2"')
-    apps.apply()
+    apps.apply(options="--allow-unsafe wiki")
     apps.get_data("pages-2").notes.append("newer")
     texts = [apps.admin.open_page(page).text for page in ("/services/wiki", "/sources/prod")]
     for text in (*texts, apps.mill(f"{command} --yes"), read_last_deploy_page(apps)):
@@ -128,7 +128,7 @@ def test_dump_of_an_unused_volume_is_refused_and_not_advised(apps: AppWorld) -> 
     apps.install(STACK, git=True)
     apps.bump("1-patch")
     apps.change('"rows"', '"rows-2"')
-    apps.apply()
+    apps.apply(options="--allow-unsafe db")
     allocs = apps.get_allocs()
     assert "no service uses volume rows" in apps.mill(f"{WAY_BACK} --yes", 6)
     assert (apps.get_allocs(), apps.state.sources["prod"].hold) == (allocs, None)
@@ -155,7 +155,7 @@ def test_only_minor_versions_of_postgres_need_no_advice_on_data(
 ) -> None:
     apps.install(WIKI.replace("wiki:1", f"{program}:17-5"))
     apps.set_tag(tag, program)
-    apps.apply()
+    apps.apply(options="--allow-unsafe wiki")
     apps.disks.failing_images.add(f"{program}:17-5")
     assert ("--with-data" in apps.mill("rollback wiki", 1)) == is_advised
 
