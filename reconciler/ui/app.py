@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 import ipaddress
 import re
+import secrets
 import string
 from collections.abc import AsyncGenerator
 from functools import cache
@@ -284,7 +285,8 @@ class WebUiApp:
             return self._event_stream_response(self._stream_page_updates(browser, api))
         if path == "/follow" and api is not None:
             name = browser.request.query_params.get("name", "")
-            return self._event_stream_response(follow_logs(api, name))
+            after = browser.request.query_params.get("after")
+            return self._event_stream_response(follow_logs(api, name, after))
         if path == "/login":
             target = sanitize_link_target(browser.request.query_params.get("next", ""))
             return self._login_page(browser, target=target) if api is None else _redirect(target)
@@ -349,7 +351,9 @@ class WebUiApp:
         from reconciler.ui import pages, rendering
 
         state = await self._fetch_cluster_state(api, path)
-        request = PageRequest(path, query, live, browser.previous_visit_at or state.now)
+        request = PageRequest(
+            path, query, live, browser.previous_visit_at or state.now, browser.view_id
+        )
         cards = build_alarm_cards(state)
         page = await pages.load_page(api, state, cards, request, self._waiting_plans)
         html = rendering.render_page(
@@ -720,14 +724,17 @@ class WebUiApp:
                     404, "the form is incomplete, or has an invalid value", "fill it in again"
                 )
             if form.get("rehearse"):
-                rehearsal = await rehearse_form(api, path, call)
+                rehearsal = await rehearse_form(api, path, call, form)
                 return await self._respond_with_page(
                     browser, api, page.path, query, rehearsal=rehearsal
                 )
             if needs_target_check(call):
                 state = await self._fetch_cluster_state(api, path)
                 check_form_target(state, call, form.get("expected", ""))
-            deploy = await submit_form(api, call, form.get("index", ""))
+            try:
+                deploy = await submit_form(api, call, form)
+            finally:  # The form has changed the plans, or was refused for an outdated one.
+                self._waiting_plans.forget(path.split("/")[2])
         except ApiResponseError as error:
             return await self._respond_with_page(
                 browser, api, page.path, query, form_result=build_refusal(path, error)
@@ -746,6 +753,7 @@ class _BrowserRequest:
 
     def __init__(self, request: Request) -> None:
         self.request = request
+        self.view_id = secrets.token_hex(8)
         self.cookies = _parse_cookies(request)
         theme = self.cookies.get("mill-theme", "")
         self.theme = theme if theme in THEMES else ""

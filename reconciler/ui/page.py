@@ -9,17 +9,21 @@ import msgspec
 
 from reconciler.ui.environments import FILTERED_SECTIONS, PREVIEWS
 
-VIEW_OPTIONS = ("previews", "range", "environment")
+VIEW_OPTIONS = ("previews", "range", "environment", "at")
 """The query parameters that live updates keep. `mill.js` has the same list."""
 
 
 class PageRequest(msgspec.Struct, frozen=True):
-    """A request for a page. `live` means that the browser already shows it and needs an update."""
+    """A request for a page. `live` means that the browser already shows it and needs an update.
+
+    `view_id` is random for each load of a page, and tells the forms of two tabs apart.
+    """
 
     path: str
     query: dict[str, str]
     live: bool = False
     previous_visit_at: str = ""
+    view_id: str = ""
 
     @property
     def url(self) -> str:

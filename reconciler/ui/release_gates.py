@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import re
 from urllib.parse import urlencode
 
@@ -14,7 +15,7 @@ from reconciler.api.types.sources import SourceRow
 from reconciler.plan.plan_json import ServicePlan, TaskPlan
 from reconciler.ui.action_buttons import ActionButton
 from reconciler.ui.formatting import capitalize_and_add_period, join_names
-from reconciler.ui.waiting_commit_plans import PlanResult
+from reconciler.ui.waiting_commit_plans import PlanResult, get_next_commit
 
 MAX_PLAN_ROWS = 60
 _DIGEST_RE = re.compile(r"(@sha256:[0-9a-f]{12})[0-9a-f]{52}")
@@ -111,28 +112,67 @@ def _shorten_digests(text: str) -> str:
     return _DIGEST_RE.sub(r"\1…", _BUILT_IMAGE_RE.sub(r"built, \1", text))
 
 
+def list_confirmed_changes(plan: DeployPlanResponse) -> tuple[tuple[str, str, str], ...]:
+    """Return a plan's rows for a confirmation."""
+    return tuple(
+        (f"{row.name}: {row.field}", row.old or "(none)", row.new or "(none)")
+        if row.field
+        else (row.name, "", row.action)
+        for row in _list_plan_rows(plan)[:MAX_PLAN_ROWS]
+    )
+
+
+def describe_planned_commit(source: SourceRow, plan: DeployPlanResponse) -> list[str]:
+    """Name a plan's commit by its subject, and say what its list of changes does not show."""
+    commit = plan.commit or get_next_commit(source)
+    subject = plan.subject or (source.gated.subject if source.gated else "")
+    sentences = [f"The commit is {commit[:7]} “{subject}”."]
+    count = len(_list_plan_rows(plan))
+    if not count:
+        sentences.append("It changes no service or task.")
+    if count > MAX_PLAN_ROWS:
+        command = f"mill plan --source {source.name} --commit {commit[:7]}"
+        sentences.append(f"{count - MAX_PLAN_ROWS} more changes are not shown; see: {command}")
+    notices = plan.review.notices if plan.review else ()
+    return [*sentences, *map(capitalize_and_add_period, notices)]
+
+
+def identify_review(
+    source: SourceRow, result: PlanResult | None, buttons: list[ActionButton]
+) -> str:
+    """Identify a commit's plan with its buttons, which no live update may swap.
+
+    Return "" if the page shows neither.
+    """
+    if not buttons and not (source.gated and result):
+        return ""
+    plan = result.plan if result else None
+    forms = [(button.path, button.expected) for button in buttons]
+    shown = (get_next_commit(source), plan and _list_shown_facts(plan), forms)
+    return hashlib.sha256(repr(shown).encode()).hexdigest()[:16]
+
+
+def _list_shown_facts(plan: DeployPlanResponse) -> dict[str, str]:
+    """Return the parameters with which the API refuses a form whose plan is outdated."""
+    return {"release": plan.release or "", "consequences": plan.consequences or ""}
+
+
 def build_release_buttons(source: SourceRow, result: PlanResult | None) -> list[ActionButton]:
     """Return the button that approves, ends a hold and retries, if nothing else is in the way."""
-    steps = source.next_release
-    obstacles = source.obstacles
-    live = source.release.id if source.release else ""
     plan = result.plan if result else None
-    if result and plan is None:  # a release needs the plan, unlike an approval or a resume
+    if not source.next_release or plan is None:
         return []
-    if steps and plan:  # a plan also knows the obstacles behind the gates
-        steps = plan.next_release
-        obstacles = plan.obstacles
-        live = plan.release or ""
+    steps = plan.next_release  # a plan also knows the obstacles behind the gates
     if not steps or not steps.is_needed:
         return []
     shown = {
-        "release": live,
+        **_list_shown_facts(plan),
         "approve": int(steps.approve),
         "hold": steps.hold,
         "retry": steps.retry,
     }
-    warnings = [item.text for item in obstacles or () if item.deploy]
-    warnings += (plan.hotfix_warnings or ()) if plan else ()
+    warnings = [item.text for item in plan.obstacles or () if item.deploy]
+    warnings += plan.hotfix_warnings or ()
     label = f"Release {steps.commit[:7]}"
     return [
         ActionButton(
@@ -142,7 +182,9 @@ def build_release_buttons(source: SourceRow, result: PlanResult | None) -> list[
             command=f"mill git release {source.name} --commit {steps.commit[:7]}",
             submit_label=f"{label} to {source.name}",
             is_primary=not steps.is_rolled_back,
+            changes=list_confirmed_changes(plan),
             steps=(
+                *describe_planned_commit(source, plan),
                 *steps.notes,
                 *(f"Warning: {text}." for text in warnings),
                 "The deploy then starts.",
@@ -172,9 +214,10 @@ def _approval_actions(
                 steps=(f"{commit[:7]} is not deployed until it is approved again.",),
             )
         ]
-    if "approval" not in closed or build_release_buttons(row, result):
+    if "approval" not in closed or result is None or build_release_buttons(row, result):
         return []
     obstacles = (plan.obstacles if plan else None) or row.obstacles or ()
+    unplanned = f"{commit[:7]} “{waiting.subject}” cannot be planned, so its changes are unknown."
     others = [f"The commit still waits: {o.text}." for o in obstacles if o.kind != "approval"]
     others += map(capitalize_and_add_period, (plan.hotfix_warnings or ()) if plan else ())
     return [
@@ -184,9 +227,12 @@ def _approval_actions(
             command=f"mill git approve {source} --commit {commit[:7]}",
             submit_label=f"Approve {commit[:7]} for {source}",
             is_primary=not row.hold and row.status != "suspended",
-            expected=(plan.release or "") if plan else "",
+            expected=urlencode(_list_shown_facts(plan)) if plan else "",
+            changes=list_confirmed_changes(plan) if plan else (),
             steps=(
+                *(describe_planned_commit(row, plan) if plan else (unplanned,)),
                 *others,
+                "Once nothing else holds it back, it is deployed without another confirmation.",
                 "The approval covers only this commit, and is recorded with your name.",
             ),
         )

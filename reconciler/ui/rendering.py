@@ -81,6 +81,7 @@ class Layout(msgspec.Struct, frozen=True, kw_only=True):
 
     path: str
     page_url: str
+    view_id: str
     section: str
     pages: tuple[str, ...]
     nav_icons: dict[str, str]
@@ -135,6 +136,7 @@ def render_page(
     layout = Layout(
         path=path,
         page_url=request.url,
+        view_id=request.view_id,
         section=section,
         pages=NAVIGATION_PAGES,
         nav_icons=nav_icons,

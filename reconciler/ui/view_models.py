@@ -31,7 +31,7 @@ from reconciler.ui.formatting import (
     measure_run_duration_s,
     seconds_between,
 )
-from reconciler.ui.waiting_commit_plans import PlanResult
+from reconciler.ui.waiting_commit_plans import PlanResult, get_next_commit
 
 # -- services and routes ---------------------------------------------------------------------------
 
@@ -184,6 +184,8 @@ class SourceDeploy(msgspec.Struct, frozen=True):
 class SourceView(msgspec.Struct, frozen=True, kw_only=True):
     """A source. `reason` is empty if a deploy or a gate on the page already explains its status,
     and `summary` too if a rollback does. `stage` is None if its pipeline could not be built.
+
+    `release_buttons` let `next_commit` through. `review_id` identifies them and the commit's plan.
     """
 
     row: SourceRow
@@ -195,6 +197,9 @@ class SourceView(msgspec.Struct, frozen=True, kw_only=True):
     commits: list[SourceDeploy]
     gate_phrases: list[str]
     waiting: release_gates.WaitingCommit | None
+    next_commit: str
+    review_id: str
+    release_buttons: list[ActionButton]
     hotfixes: list[HotfixSummary]
     buttons: list[ActionButton]
 
@@ -234,8 +239,11 @@ def build_source_view(
     resolves = filter(None, (action_buttons.build_resolve_button(fix.first) for fix in hotfixes))
     releases = release_gates.build_release_buttons(source, plan)
     # No poll reads the gates for a rolled-back head, so a closed window may refuse its release.
-    if not releases or (source.gates and source.gates.window and not source.gated):
+    needs_resume = not releases or (source.gates and source.gates.window and not source.gated)
+    if needs_resume and (plan or not source.next_release):  # A pending plan may bring a release.
         releases += action_buttons.build_end_hold_buttons(source, stage)
+    waiting = release_gates.build_waiting_commit(source, plan)
+    reviewed_buttons = [*releases, *(waiting.buttons if waiting else ())]
     return SourceView(
         row=source,
         icon=icon,
@@ -247,13 +255,12 @@ def build_source_view(
         else "",
         commits=commits,
         gate_phrases=release_gates.summarize_gates(source),
-        waiting=release_gates.build_waiting_commit(source, plan),
+        waiting=waiting,
+        next_commit=get_next_commit(source),
+        review_id=release_gates.identify_review(source, plan, reviewed_buttons),
+        release_buttons=releases,
         hotfixes=hotfixes,
-        buttons=[
-            *releases,
-            *resolves,
-            *action_buttons.build_source_action_buttons(source),
-        ],
+        buttons=[*resolves, *action_buttons.build_source_action_buttons(source)],
     )
 
 

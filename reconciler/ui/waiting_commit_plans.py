@@ -1,4 +1,4 @@
-"""Fetch the plans of the commits that wait at release gates, for the sources page.
+"""Fetch the plans of the commits that wait for a release, for the sources page.
 
 They come from the same endpoint as `mill plan --source`.
 """
@@ -10,7 +10,6 @@ from typing import NamedTuple
 
 from reconciler.api.calls.plans import PlanSourceCommit
 from reconciler.api.types.plans import DeployPlanResponse
-from reconciler.api.types.release_gates import GatedCommitRow
 from reconciler.api.types.sources import SourceRow
 from reconciler.ui.api_client import ApiResponseError, InProcessApiClient
 from reconciler.ui.cluster_snapshot import ClusterSnapshot
@@ -56,14 +55,18 @@ class WaitingCommitPlanCache:
     def has_pending_requests(self) -> bool:
         return any(not plan.request.done() for plan in self._plans.values())
 
+    def forget(self, source: str) -> None:
+        """Drop the plans of a source, so that the next page requests them again."""
+        self._plans = {key: plan for key, plan in self._plans.items() if key[0] != source}
+
     async def fetch_plans(
         self, api: InProcessApiClient, cluster: ClusterSnapshot
     ) -> dict[str, PlanResult | None]:
         """Return the plans by source: None for one that is not ready."""
-        waiting = [(source, source.gated) for source in cluster.sources if source.gated]
+        waiting = [source for source in cluster.sources if source.gated or source.next_release]
         plans = {
-            source.name: self._ensure_requested(api, cluster, source, gated)
-            for source, gated in waiting[:MAX_PLANS_PER_PAGE]
+            source.name: self._ensure_requested(api, cluster, source)
+            for source in waiting[:MAX_PLANS_PER_PAGE]
             if not api.stale  # only the leader plans
         }
         if plans:
@@ -71,11 +74,7 @@ class WaitingCommitPlanCache:
         return {name: plan.latest for name, plan in plans.items()}
 
     def _ensure_requested(
-        self,
-        api: InProcessApiClient,
-        cluster: ClusterSnapshot,
-        source: SourceRow,
-        gated: GatedCommitRow,
+        self, api: InProcessApiClient, cluster: ClusterSnapshot, source: SourceRow
     ) -> _CachedPlan:
         now_s = asyncio.get_running_loop().time()
         self._plans = {
@@ -84,19 +83,27 @@ class WaitingCommitPlanCache:
             if now_s < plan.expires_at_s + PLAN_LIFETIME_S
         }
         name = source.name
-        commit = gated.commit
-        # A plan is outdated once the source's settings or services change, or the earlier stage has
-        # run the commit and so determined its images.
+        commit = get_next_commit(source)
+        # A plan is outdated once the source's settings, services or hotfixes change, or the earlier
+        # stage has run the commit and so determined its images.
         revisions = [row.revision for row in cluster.services if row.owner == name]
         settings = [source.path, source.variables, source.applied, source.hold, source.obstacles]
-        gates = [(gate.open, gated.traffic) for gate in gated.gates if gate.gate == "after"]
-        key = (cluster.user.id, name, commit, repr((settings, revisions, gates)))
+        hotfixes = [row for row in cluster.hotfixes if row.source == name]
+        gated = source.gated
+        gates = gated and [(g.open, gated.traffic) for g in gated.gates if g.gate == "after"]
+        key = (name, cluster.user.id, commit, repr((settings, revisions, hotfixes, gates)))
         cached = self._plans.get(key)
         if cached is None or cached.expires_at_s <= now_s:
             request = asyncio.create_task(_request_plan(api, name, commit))
             previous = cached.latest if cached else None
             self._plans[key] = _CachedPlan(now_s + PLAN_LIFETIME_S, request, previous)
         return self._plans[key]
+
+
+def get_next_commit(source: SourceRow) -> str:
+    """Return the commit that waits at a source's gates or for its release, or else its head."""
+    waiting = source.gated or source.next_release
+    return waiting.commit if waiting else source.head
 
 
 async def _request_plan(api: InProcessApiClient, source: str, commit: str) -> PlanResult:

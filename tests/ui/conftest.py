@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Iterator
 
 import httpx
@@ -29,6 +30,15 @@ async def cluster() -> AsyncIterator[ApiTestCluster]:
     async with running_cluster() as test_cluster:
         await complete_deploy(test_cluster)
         yield test_cluster
+
+
+@pytest.fixture
+async def page(chromium: BrowserTab, cluster: ApiTestCluster) -> AsyncIterator[BrowserTab]:
+    """Yield a tab that is signed in as an admin."""
+    login_path = (await cluster.client().post("/v1/session")).json()["path"]
+    await asyncio.to_thread(chromium.navigate, cluster.nodes[0].url + login_path)
+    yield chromium
+    await asyncio.to_thread(chromium.reset)
 
 
 async def sign_in(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import Callable, Coroutine
 from functools import partial
 from importlib import resources
 from typing import Any
@@ -47,15 +47,6 @@ PATHS = (
 AXE_SCRIPT = resources.files("axe_core_python").joinpath("axe.min.js")
 AXE_VIOLATIONS_JS = """axe.run({resultTypes: ["violations"]}).then(found => found.violations.map(
     one => one.id + ": " + one.nodes.map(node => node.html).join(" ").slice(0, 300)))"""
-
-
-@pytest.fixture
-async def page(chromium: BrowserTab, cluster: ApiTestCluster) -> AsyncIterator[BrowserTab]:
-    """Yield a tab that is signed in as an admin."""
-    login_path = (await cluster.client().post("/v1/session")).json()["path"]
-    await asyncio.to_thread(chromium.navigate, cluster.nodes[0].url + login_path)
-    yield chromium
-    await asyncio.to_thread(chromium.reset)
 
 
 async def test_all_pages_are_accessible_and_fit_phone_and_desktop_screens(
@@ -138,11 +129,11 @@ async def test_refusal_stays_beside_its_button_during_live_updates(
     await asyncio.to_thread(page.navigate, f"{cluster.nodes[0].url}/sources/prod")
     await asyncio.to_thread(page.evaluate, f"(window.form = {form}).parentElement.open = true")
     await hold_at_gates(cluster, SECOND)
-    await asyncio.to_thread(page.wait_until, f"main.textContent.includes('Approve {SECOND[:7]}')")
+    await asyncio.to_thread(page.wait_until, "!newer.hidden")
     await asyncio.to_thread(page.evaluate, "form.querySelector('button').click()")
     await asyncio.to_thread(page.wait_until, "!window.form && document.readyState === 'complete'")
     await hold_at_gates(cluster, "e" * 40)
-    await asyncio.to_thread(page.wait_until, "main.textContent.includes('Approve eeeeeee')")
+    await asyncio.to_thread(page.wait_until, "main.textContent.includes('eeeeeee')")
     path, refusal = await asyncio.to_thread(
         page.evaluate, "[location.pathname, document.querySelector('#prod [role=alert]').innerText]"
     )

@@ -35,6 +35,7 @@ APPROVAL = ObstacleRow("approval", "not approved", "approve")
 REPEAT = ObstacleRow("repeat", "failed before", "retry", deploy="d-1")
 PLAN = DeployPlanResponse(
     index=1,
+    subject="Fix the cart",
     services=(),
     warnings=(),
     obstacles=(APPROVAL, REPEAT),
@@ -43,12 +44,17 @@ PLAN = DeployPlanResponse(
 )
 
 
-def test_release_button_follows_the_plan_once_there_is_one():
+def test_release_button_waits_for_the_plan_and_follows_it():
     source = replace(SOURCE, next_release=APPROVE)
-    assert [button.name for button in build_release_buttons(source, None)] == ["Release bbbbbbb"]
+    assert not build_release_buttons(source, None)
     (button,) = build_release_buttons(source, PlanResult(PLAN))
     assert button.name == "Release bbbbbbb again"
-    assert button.steps[:-1] == ("Warning: failed before.", "Warning: ends a hotfix.")
+    assert button.steps[:-1] == (
+        "The commit is bbbbbbb “Fix the cart”.",
+        "It changes no service or task.",
+        "Warning: failed before.",
+        "Warning: ends a hotfix.",
+    )
     blocked = replace(PLAN, next_release=ReleaseSteps(commit=NEW, blockers=(REPEAT,)))
     assert not build_release_buttons(source, PlanResult(blocked))
     assert not build_release_buttons(SOURCE, PlanResult(PLAN))

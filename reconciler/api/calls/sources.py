@@ -23,6 +23,10 @@ from reconciler.api.types.sources import (
 MAX_WEBHOOK_BODY_BYTES = 4 * 1024 * 1024
 """Large enough for a push of 2,000 commits, the most that a forge lists."""
 
+_ExpectedConsequences = Annotated[
+    str, Query("Reject the request unless the commit's plan still has these consequences")
+]
+
 
 class ShowSourceAgeKey(Call[SourceAgeKey], frozen=True):
     """Read the public age key of a source."""
@@ -137,6 +141,7 @@ class ReleaseCommit(Call[GitSourceResponse], frozen=True):
     approve: Annotated[bool, Query("Approve the commit", is_audited=True)] = False
     hold: Annotated[str, Query("Hold to end, from the plan's next_release", is_audited=True)] = ""
     retry: Annotated[str, Query("Attempt to repeat, from next_release", is_audited=True)] = ""
+    consequences: _ExpectedConsequences = ""
 
 
 class ChangeSource(Call[GitSourceResponse], frozen=True):
@@ -180,6 +185,7 @@ class ApproveCommit(Call[GitSourceResponse], frozen=True):
     release: Annotated[
         str, Query("Reject the request unless this release, which the plan named, is still live")
     ] = ""
+    consequences: _ExpectedConsequences = ""
 
 
 class WithdrawApproval(Call[GitSourceResponse], frozen=True):

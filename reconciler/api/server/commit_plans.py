@@ -1,14 +1,20 @@
-"""Build the requests that deploy or plan a source's commit."""
+"""Build the requests that deploy or plan a source's commit, and compare its plans."""
 
 from __future__ import annotations
 
+import hashlib
+
+import msgspec
 from msgspec.structs import replace
 
+from reconciler.errors import Conflict
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm.apply_release_gates import find_gate_verdict_of_waiting_commit
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployTrigger, Source
 from reconciler.git.reader.reader_messages import CommitManifests
+from reconciler.plan.plan_json import PlanView
+from reconciler.plan.releases.obstacles import GATE_KINDS
 from reconciler.plan.releases.sync_requests import SyncOptions, find_sync_options
 
 
@@ -49,6 +55,48 @@ def build_commit_plan_request(
         is_untrusted=True,
         may_decrypt=is_commit_on_source_branch(state, source, fetched.sha),
         verdict=find_gate_verdict_of_waiting_commit(source),
+    )
+
+
+def digest_consequences(plan: PlanView) -> str:
+    """Return a digest of what a commit changes, which hotfixes it ends, and what holds it back.
+
+    Placements and strategies are left out, because an unrelated deploy changes them. So are gates,
+    because an approval is meant to take effect once they open.
+    """
+    facts = (
+        [
+            (item.name, item.action, item.changes)
+            for item in plan.services
+            if item.action != "unchanged"
+        ],
+        [
+            (item.name, item.action, item.changes, item.run)
+            for item in plan.tasks
+            if item.action != "unchanged"
+        ],
+        [secret.name for secret in plan.secrets or ()],
+        plan.alarms or (),
+        plan.log_exports or (),
+        plan.hotfix_warnings or (),
+        bool(plan.ends_hold),
+        [
+            (item.kind, item.workloads)
+            for item in plan.obstacles or ()
+            if item.kind not in GATE_KINDS
+        ],
+    )
+    return hashlib.sha256(msgspec.json.encode(facts)).hexdigest()[:16]
+
+
+def check_consequences(plan: PlanView | None, expected: str, operation: str, source: str) -> None:
+    """Raise Conflict unless a commit's plan still has the `expected` consequences, if any."""
+    if not expected or (plan and digest_consequences(plan) == expected):
+        return
+    cause = "its plan has changed since you read it" if plan else "its plan cannot be checked now"
+    raise Conflict(
+        f"{operation}: {cause}; nothing was changed",
+        hint=f"review the plan again, in the web UI or with: mill git release {source} --dry-run",
     )
 
 

@@ -281,6 +281,7 @@ def approve_commit(
         )
         return
     release = ""
+    consequences = ""
     needs_review = dry_run or (commit is None and can_ask(settings) and not yes)
     commit = commit or ""
     if needs_review:
@@ -295,9 +296,10 @@ def approve_commit(
             return
         confirm_plan(lines, sanitize_line(f"Approve {commit[:7]} for {name}?"))
         release = plan.release or ""
+        consequences = plan.consequences or ""
     send_call_and_print_result(
         settings,
-        ApproveCommit(name, commit=commit, release=release),
+        ApproveCommit(name, commit=commit, release=release, consequences=consequences),
         lambda source: _describe_approval(source, (commit or source.head).lower()),
     )
 

@@ -17,42 +17,15 @@ function formatDuration(seconds) {
 function updateRelativeTimes(page = document) {
   for (const time of page.querySelectorAll("time[data-ago]")) {
     const seconds = Math.round((now() - Date.parse(time.dateTime)) / 1000);
-    const words = seconds < 0 ? `in ${formatDuration(-seconds)}` : seconds < 2 ? "just now" : `${formatDuration(seconds)} ago`;
+    const words = seconds < -2 ? `in ${formatDuration(-seconds)}` : seconds < 2 ? "just now" : `${formatDuration(seconds)} ago`;
     if (time.textContent !== words) time.textContent = words;
   }
 }
 
-const clock = document.getElementById("clock");
-if (clock) setInterval(() => { if (!live.textContent) { clock.textContent = formatTime(); updateRelativeTimes(); } }, 1000);
-
-// The server streams the whole page, and only changed elements are replaced. Elements in use are left untouched.
-const IN_USE = ".action[open], input:focus, input:checked";
-const outline = element => element.cloneNode().outerHTML + [...element.childNodes].map(item => item.nodeType === Node.TEXT_NODE ? item.data : "<>").join("");
-const key = element => element.tagName + element.id + element.className + element.getAttribute("aria-labelledby") + element.dataset.resultOf
-  + (element.matches(".action") ? element.querySelector("form").getAttribute("action") : "");
-
-function patchElement(old, updated) {
-  if (old.isEqualNode(updated) || old.matches(IN_USE)) return;
-  const children = [...old.children], next = [...updated.children];
-  const active = old.querySelector(IN_USE) && children.find(element => element.matches(IN_USE) || element.querySelector(IN_USE));
-  if (active) {
-    const matchIndex = next.findIndex(element => key(element) === key(active));
-    for (const element of children) if (element !== active) element.remove();
-    next.forEach((element, n) => n === matchIndex ? patchElement(active, element) : n < matchIndex || matchIndex < 0 ? active.before(element) : old.append(element));
-  } else if (children.length && children.length === next.length && outline(old) === outline(updated)) {
-    children.forEach((element, n) => patchElement(element, next[n]));
-  } else {
-    const focused = old.contains(document.activeElement) && document.activeElement;
-    old.replaceWith(updated);
-    if (focused) ([...updated.querySelectorAll(focused.tagName)].find(item => item.textContent === focused.textContent) ?? main).focus({ preventScroll: true });
-  }
-}
-
-const assetTags = page => [...page.querySelectorAll("[rel=stylesheet], script")].map(item => item.outerHTML).join();
-const BUSY = "main .action[open], main input:focus, dialog[open]";
 const main = document.getElementById("main");
 const live = document.getElementById("live");
-const VIEW_OPTIONS = ["previews", "range", "environment"]; // query parameters that live updates must keep
+const newer = document.getElementById("newer");
+const clock = document.getElementById("clock");
 // The response to a form has the form's URL, which is not a page.
 if (document.documentElement.dataset.url) history.replaceState(null, "", document.documentElement.dataset.url);
 const formResult = document.getElementById("form-result"), formSubject = formResult?.parentElement.dataset.resultOf;
@@ -60,39 +33,89 @@ const formResult = document.getElementById("form-result"), formSubject = formRes
 // Updates do not know the result of the form, so it is copied into each; to the top if its object is gone.
 function keepFormResult(page) {
   const places = [...page.querySelectorAll("[data-result-of]")];
-  if (formResult) (places.find(place => place.dataset.resultOf === formSubject) ?? places[0]).append(formResult.cloneNode(true));
+  if (!formResult) return;
+  const copy = formResult.cloneNode(true);
+  copy.autofocus = false;
+  (places.find(place => place.dataset.resultOf === formSubject) ?? places[0]).append(copy);
 }
 
-let stream;
+// The server streams the whole page. Each region is replaced whole, unless it is in use. Nothing else changes.
+const listRegions = page => [...page.querySelectorAll("[data-region]")];
+const describeLayout = page => listRegions(page).map(region => region.id).join();
+const describeAssets = page => [...page.querySelectorAll("[rel=stylesheet], script")].map(item => item.outerHTML).join();
+
+function isInUse(region) {
+  const focused = document.activeElement, selection = getSelection();
+  return !!region.querySelector(".action[open], dialog[open]") || region.matches(":popover-open")
+    || (focused.tabIndex >= 0 && region.contains(focused))
+    || (!selection.isCollapsed && selection.containsNode(region, true));
+}
+
+// A plan stays with its buttons until the user loads another, or until its own commit has passed the gates.
+function wouldSwapPlan(region, updated) {
+  const { review, commit } = region.dataset;
+  return !!review && review !== updated.dataset.review && (!!updated.dataset.review || commit !== updated.dataset.commit);
+}
+
+let pendingPage; // the newest page, for as long as a part of it is not shown
+function showPendingPage() {
+  const page = pendingPage;
+  if (!page) return;
+  for (const root of [document, page]) updateRelativeTimes(root);
+  for (const fold of page.querySelectorAll(".fold")) fold.open = document.getElementById(fold.id)?.open ?? fold.open;
+  const isPageFree = !isInUse(document.body) && !document.querySelector("[data-review]");
+  if (isPageFree && describeAssets(page) !== describeAssets(document)) { // the node was upgraded
+    pendingPage = null;
+    return location.reload();
+  }
+  if (isPageFree && describeLayout(page) !== describeLayout(document)) { // an object of the page has come or gone
+    main.replaceChildren(...page.getElementById("main").cloneNode(true).childNodes);
+    followLog();
+  }
+  let isBehind = describeLayout(page) !== describeLayout(document);
+  pendingPage = isBehind ? page : null;
+  for (const region of listRegions(document)) {
+    const updated = listRegions(page).find(item => item.id === region.id);
+    if (!updated || region.isEqualNode(updated)) continue;
+    const isOtherPlan = wouldSwapPlan(region, updated);
+    if (isOtherPlan || isInUse(region)) {
+      pendingPage = page;
+      isBehind ||= isOtherPlan || (!region.querySelector(".action[open]") && region.textContent !== updated.textContent);
+    } else {
+      region.replaceWith(updated.cloneNode(true));
+    }
+  }
+  newer.hidden = !isBehind;
+  applyFilter();
+}
+
+const VIEW_OPTIONS = ["previews", "range", "environment", "at"]; // query parameters that live updates must keep
+let stream, reconnectTimer, isSessionOver = false;
 function listen() {
-  const query = new URLSearchParams({ page: location.pathname, index: document.documentElement.dataset.index });
-  for (const [name, value] of new URLSearchParams(location.search)) if (VIEW_OPTIONS.includes(name)) query.set(name, value);
+  stream?.close();
+  clearTimeout(reconnectTimer);
+  if (document.hidden || isSessionOver) return; // a browser has only six connections to a server
+  const options = new URLSearchParams(location.search), query = new URLSearchParams({ page: location.pathname });
+  if (!options.get("q")) query.set("index", document.documentElement.dataset.index); // the next search needs all rows at once
+  for (const [name, value] of options) if (VIEW_OPTIONS.includes(name)) query.set(name, value);
   stream = new EventSource(`/stream?${query}`);
   stream.onopen = () => { live.textContent = ""; };
   stream.onmessage = event => {
-    const page = new DOMParser().parseFromString(event.data, "text/html");
-    if (assetTags(page) !== assetTags(document) && !document.querySelector(BUSY)) return location.reload(); // the node was upgraded
-    updateRelativeTimes(page);
-    keepFormResult(page);
-    for (const fold of page.querySelectorAll(".fold")) fold.open = document.getElementById(fold.id)?.open ?? fold.open;
-    const isSnapshot = main.querySelector("[data-snapshot]"); // search results stay until the next search
-    for (const element of [".brand", "#pages", ...isSnapshot ? [] : ["main"]]) patchElement(document.querySelector(element), page.querySelector(element));
-    document.title = page.title;
-    applyFilter();
+    pendingPage = new DOMParser().parseFromString(event.data, "text/html");
+    keepFormResult(pendingPage);
+    document.title = pendingPage.title;
+    showPendingPage();
   };
   stream.addEventListener("over", () => {
-    stream.close();
+    isSessionOver = true;
+    connect();
     live.innerHTML = `Your session expired at ${formatTime()}. This page is no longer updated. <a>Log in again</a>`;
     live.querySelector("a").href = `/login?${new URLSearchParams({ next: location.pathname + location.search + location.hash })}`;
   });
   stream.onerror = () => {
     live.textContent ||= `Connection lost at ${formatTime()}. This page may be out of date. Reconnecting...`;
-    if (stream.readyState === EventSource.CLOSED) setTimeout(listen, 2000); // EventSource does not retry after an HTTP error
+    if (stream.readyState === EventSource.CLOSED) reconnectTimer = setTimeout(listen, 2000); // EventSource does not retry after an HTTP error
   };
-}
-if (live) {
-  listen();
-  document.addEventListener("visibilitychange", () => document.hidden ? stream.close() : listen());
 }
 
 // Browsers do not send the fragment of a link such as /sources#prod, so the login page adds it to its target.
@@ -102,17 +125,18 @@ if (loginTarget && location.hash && !loginTarget.value.includes("#")) {
   document.querySelector(".login a.button")?.setAttribute("href", `/sign-in?${new URLSearchParams({ next: loginTarget.value })}`);
 }
 
-const filter = document.querySelector("input[data-filter]");
+const findFilter = () => document.querySelector("input[data-filter]");
 function applyFilter() {
+  const filter = findFilter();
   if (!filter) return;
   const words = filter.value.toLowerCase().split(/\s+/);
   const rows = [...document.querySelectorAll(filter.dataset.filter)];
   for (const row of rows) row.hidden = !words.every(word => row.textContent.toLowerCase().includes(word));
   document.getElementById("none").hidden = rows.some(row => !row.hidden);
 }
-filter?.addEventListener("input", applyFilter);
 
 document.addEventListener("input", event => {
+  if (event.target.dataset.filter) applyFilter();
   if ("line" in event.target.dataset) event.target.form.querySelector("code span").textContent = event.target.value;
   if (event.target.dataset.flag) {
     const flag = ` ${event.target.dataset.flag}`;
@@ -130,11 +154,12 @@ document.addEventListener("submit", event => { // the second click would be refu
 });
 document.addEventListener("click", event => {
   for (const open of document.querySelectorAll(".action[open]")) if (!open.contains(event.target)) open.open = false;
+  if (event.detail) event.target.closest("a, summary")?.blur(); // the focus of a mouse click would stop its region's updates
 });
 document.addEventListener("keydown", event => {
   if (event.key === "/" && live && !event.target.closest("input, textarea, select") && !document.querySelector("dialog[open]")) {
     event.preventDefault();
-    if (filter) filter.focus(); else location.assign("/services?q=");
+    if (findFilter()) findFilter().focus(); else location.assign("/services?q=");
   }
   if (event.key === "Escape") {
     const open = document.querySelector(".action[open]");
@@ -145,29 +170,58 @@ document.addEventListener("keydown", event => {
 
 // Logs have their own stream, because the page is only sent again when the cluster changes.
 const MAX_LINES = 500;
-const log = document.querySelector(".log-tail");
-if (log) {
-  const nodes = JSON.parse(log.dataset.nodes);
-  const lines = new EventSource(`/follow?name=${encodeURIComponent(log.dataset.of)}`);
-  let pending = [];
-  const show = () => {
-    const list = document.querySelector(".log-tail"), batch = pending.slice(-MAX_LINES).map(item => JSON.parse(item));
-    pending = [];
-    if (!list) return;
-    const atEnd = list.scrollTop + list.clientHeight > list.scrollHeight - 40;
-    for (const data of batch) {
-      const line = list.appendChild(document.createElement("li"));
-      line.className = data.stream === "stderr" ? "stderr" : "";
-      for (const [tag, text] of [["time", data.ts.slice(11, 19)], ["span", nodes[data.alloc] ?? data.alloc], ["b", data.line]])
-        line.appendChild(document.createElement(tag)).textContent = text;
-    }
-    while (list.children.length > MAX_LINES) list.firstElementChild.remove();
-    if (atEnd) list.scrollTop = list.scrollHeight;
-  };
-  lines.addEventListener("log", event => { // render once per animation frame, and only the newest lines
-    if (pending.push(event.data) === 1) requestAnimationFrame(show);
-    if (pending.length > 2 * MAX_LINES) pending = pending.slice(-MAX_LINES);
+let logStream, logTimer, pendingLines = [];
+function showPendingLines() {
+  const list = document.querySelector(".log-tail"), batch = pendingLines.slice(-MAX_LINES).map(item => JSON.parse(item));
+  pendingLines = [];
+  if (!list) return;
+  const nodes = JSON.parse(document.querySelector("[data-nodes]").dataset.nodes);
+  const atEnd = list.scrollTop + list.clientHeight > list.scrollHeight - 40;
+  for (const data of batch) {
+    const line = list.appendChild(document.createElement("li"));
+    line.className = data.stream === "stderr" ? "stderr" : "";
+    for (const [tag, text] of [["time", data.ts.slice(11, 19)], ["span", nodes[data.alloc] ?? data.alloc], ["b", data.line]])
+      line.appendChild(document.createElement(tag)).textContent = text;
+    line.firstChild.dateTime = data.ts;
+  }
+  while (list.children.length > MAX_LINES) list.firstElementChild.remove();
+  if (atEnd) list.scrollTop = list.scrollHeight;
+}
+
+function followLog() {
+  logStream?.close();
+  clearTimeout(logTimer);
+  const list = document.querySelector(".log-tail");
+  if (!list || document.hidden || isSessionOver) return;
+  showPendingLines();
+  const after = [...list.querySelectorAll("time")].map(time => time.dateTime).sort().at(-1) ?? "";
+  logStream = new EventSource(`/follow?${new URLSearchParams({ name: list.dataset.of, after })}`);
+  logStream.addEventListener("log", event => { // render once per animation frame, and only the newest lines
+    if (pendingLines.push(event.data) === 1) requestAnimationFrame(showPendingLines);
+    if (pendingLines.length > 2 * MAX_LINES) pendingLines = pendingLines.slice(-MAX_LINES);
   });
+  logStream.onerror = () => { // EventSource's own retry would repeat the lines since `after`
+    logStream.close();
+    logTimer = setTimeout(followLog, 3000);
+  };
+}
+
+function connect() {
+  listen();
+  followLog();
+}
+if (live) {
+  document.querySelector(".log-tail")?.scrollTo(0, 1e9);
+  connect();
+  document.addEventListener("visibilitychange", connect);
+  addEventListener("pageshow", event => { if (event.persisted) location.reload(); }); // its forms may have been used
+  newer.querySelector("a").addEventListener("click", event => { event.preventDefault(); location.reload(); });
+  setInterval(() => {
+    showPendingPage();
+    if (live.textContent) return;
+    clock.textContent = formatTime();
+    updateRelativeTimes();
+  }, 1000);
 }
 
 // The shell dialog connects a container to the emulator in terminal.js.

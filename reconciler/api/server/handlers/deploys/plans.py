@@ -17,7 +17,7 @@ from reconciler.api.calls import plans as plan_calls
 from reconciler.api.calls import rehearsals as rehearsal_calls
 from reconciler.api.server import responses
 from reconciler.api.server.bind import bind
-from reconciler.api.server.commit_plans import build_commit_plan_request
+from reconciler.api.server.commit_plans import build_commit_plan_request, digest_consequences
 from reconciler.api.server.deploy_events import DEPLOY_HEADER
 from reconciler.api.server.endpoint_definitions import RequestContext, cancel_on_disconnect
 from reconciler.api.server.handlers.deploys.manifest_requests import (
@@ -245,6 +245,8 @@ async def plan_source_commit(
     return DeployPlanResponse(
         index=state.index,
         commit=fetched.sha,
+        subject=fetched.subject,
+        consequences=digest_consequences(view),
         next_release=replace(steps, left_out=tuple(commit.sha for commit in left_out)),
         review=review,
         **msgspec.structs.asdict(view),

@@ -18,20 +18,19 @@ from reconciler.fsm.state_records import GateVerdict
 from reconciler.git.reader.reader_messages import CommitManifests
 from reconciler.git.sources.sync_decisions import find_running_deploy
 from reconciler.git.sources.sync_memory import needs_repair
-from reconciler.plan.obstacle_json import ObstacleRow
+from reconciler.plan.plan_json import PlanView
 from reconciler.plan.releases.obstacles import GATE_KINDS
 from reconciler.plan.releases.release_steps import decide_release_steps
 from reconciler.plan.releases.status import find_live_commit
 from reconciler.plan.releases.sync_requests import SyncOptions
 
 
-async def list_planned_obstacles(
+async def plan_next_commit(
     ctx: RequestContext, name: str, commit: CommitManifests, verdict: GateVerdict | None
-) -> tuple[ObstacleRow, ...]:
+) -> PlanView:
     state = ctx.local_cluster_state
     request = build_commit_plan_request(state, require_source(state, name), commit)
-    plan = await ctx.server_dependencies.deploys.plan(replace(request, verdict=verdict))
-    return plan.obstacles or ()
+    return await ctx.server_dependencies.deploys.plan(replace(request, verdict=verdict))
 
 
 async def describe_effect_of_settings(
@@ -57,13 +56,13 @@ async def _describe_next_deploy(ctx: RequestContext, name: str, has_new_variable
     source = require_source(state, name)
     fetched, verdict = await ctx.server_dependencies.sources.read_next_commit(name)
     commit = fetched.sha
-    obstacles = await list_planned_obstacles(ctx, name, fetched, verdict)
+    obstacles = (await plan_next_commit(ctx, name, fetched, verdict)).obstacles or ()
     kinds = {item.kind for item in obstacles}
     is_gated = not kinds.isdisjoint(GATE_KINDS) and kinds.isdisjoint(("failed", "cancelled"))
     if is_gated and needs_repair(state, source, SyncOptions()):
         commit = find_live_commit(state, source)
         live = await ctx.server_dependencies.sources.read_commit(name, "", commit)
-        obstacles = await list_planned_obstacles(ctx, name, live, None)
+        obstacles = (await plan_next_commit(ctx, name, live, None)).obstacles or ()
     if not obstacles:
         if running := find_running_deploy(state, name):
             return f"the change applies once deploy {running.id} has ended"

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from reconciler.api.calls import sources as calls
 from reconciler.api.server.bind import bind
+from reconciler.api.server.commit_plans import check_consequences
 from reconciler.api.server.endpoint_definitions import RequestContext
 from reconciler.api.server.handlers.sources.gates import record_approval
-from reconciler.api.server.handlers.sources.next_commit import list_planned_obstacles
+from reconciler.api.server.handlers.sources.next_commit import plan_next_commit
 from reconciler.api.server.lookups import require_source
 from reconciler.api.server.named_commits import read_commit_to_release
 from reconciler.api.server.views.sources import build_git_source_response
@@ -35,13 +36,15 @@ async def release_commit(ctx: RequestContext, call: calls.ReleaseCommit) -> GitS
     commit = fetched.sha
     if commit != call.commit:
         raise _build_mismatch(call, f"the next commit of {name} is {commit[:7]}")
-    obstacles = await list_planned_obstacles(ctx, name, fetched, verdict)
+    plan = await plan_next_commit(ctx, name, fetched, verdict)
     state = ctx.local_cluster_state
     source = require_source(state, name)
-    steps = decide_release_steps(state, source, commit, obstacles, is_chosen=is_chosen)
+    steps = decide_release_steps(state, source, commit, plan.obstacles or (), is_chosen=is_chosen)
     _check_steps_are_confirmed(call, source, steps)
     if steps.is_needed:
-        check_live_release(state, name, call.release, f"cannot release {commit[:7]}")
+        operation = f"cannot release {commit[:7]}"
+        check_live_release(state, name, call.release, operation)
+        check_consequences(plan, call.consequences, operation, name)
 
     # Nothing is awaited between the checks and the resume, which therefore ends no newer hold.
     if steps.hold and is_chosen:
