@@ -85,7 +85,7 @@ async def show_restore_after_node_loss(demo: Demo) -> None:
     node = await find_volume_node(demo)
     await demo.run("mill", "dev", "kill", node, "--data", "dev", display_as=f"mill dev kill {node}")
     await wait_until_node_down(demo, node)
-    await demo.run("mill", "volume", "forget", "--lost", "--restore", "--yes", "shop-db")
+    await demo.run("mill", "volume", "forget", "--lost", "--yes", "shop-db")
     await check_order_restored(demo, demo.port(1 if node != "node-1" else 2, 4))
 
 

@@ -102,7 +102,7 @@ def evaluate_backup_alarms(
 def _evaluate_repository_alarms(state: State) -> Iterator[Alarm]:
     """Yield an alarm for each hosted git repository that the cluster's backups lack.
 
-    A repository without a source counts as removed, although the nodes keep it for some days.
+    A repository without a source counts as removed, although the nodes keep it.
     """
     for name, repository in sorted(state.repositories.items()):
         with contain("repository", name):
@@ -198,7 +198,7 @@ def evaluate_held_volume_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
         if outcome.status == "failed":
             advice += (
                 ", or deploy a corrected version of its service, or start it empty with: mill "
-                f"volume forget --lost {name}"
+                f"volume forget --lost --empty {name}"
             )
         yield Alarm(
             kind=AlarmKind.VOLUME,

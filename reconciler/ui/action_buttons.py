@@ -269,6 +269,12 @@ def build_volume_action_buttons(volume: VolumeResponse, now: str) -> list[Action
     if volume.status in ("gone", "moving") or volume.held or volume.reachable_node_hint:
         return []
     if volume.status == "waiting":
+        data = "an empty volume, because there is no backup."
+        if volume.backups:
+            data = (
+                "the newest backup. To start empty instead, "
+                f"run: mill volume forget --lost --empty {name}"
+            )
         return [
             ActionButton(
                 name="Mark as lost",
@@ -282,8 +288,7 @@ def build_volume_action_buttons(volume: VolumeResponse, now: str) -> list[Action
                     "permanently lost, and its machine is off.",
                     f"{join_names(services)} "
                     f"{choose_singular_or_plural(services, 'starts', 'start')} on "
-                    "another node with an empty volume. To start with the newest backup instead, "
-                    f"run: mill volume forget --lost --restore {name}",
+                    f"another node with {data}",
                 ),
             )
         ]

@@ -88,9 +88,9 @@ async def test_cli_shows_waits_failed_loads_and_spared_backups_and_asks_before_r
 
         (data / "rows").write_text("shared memory: No space left on device\n")
         await mill("volume backup db")
-        assert "services of: db, uploads" in await mill("volume restore --all", 6, b"n\n")
+        assert "no volume is held" in await mill("volume restore --all")
         assert (await client.call(ShowVolume("uploads"))).copies == ()
-        assert "uploads: restored" in await mill("volume restore --all", 1, b"y\n")
+        await mill("volume restore db", 1)
         assert f"verification failed; verified {good.id} is kept" in await mill("volume list")
         assert "kept beyond `keep`" in await mill("volume show db")
         assert f"mill volume restore db --at {good.id}" in await mill("status")

@@ -73,7 +73,7 @@ def test_service_waits_for_the_node_of_its_volume_or_for_a_restore(
     start_again(site, kill_its_node())
     assert read_rows() == "newer\n"
     dead = kill_its_node()
-    site.mill("volume", "forget", "--lost", "--restore", "rows", "--yes")
+    site.mill("volume", "forget", "--lost", "rows", "--yes")
     assert read_rows() == "saved\n"
     start_again(site, dead)
 

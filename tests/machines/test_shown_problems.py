@@ -44,4 +44,4 @@ def test_second_machine_gets_the_right_advice_from_its_join_to_its_loss(
     machines.deploy_successfully(1, f"{WEB}\n{DATABASE}")
     machines.power_off(2)
     machines.wait_until(lambda: machines.nodes()["node-2"]["status"] == "down")
-    assert "forget --lost db --restore" in machines.run_mill(1, "remove", "node-2").stderr
+    assert "forget --lost db" in machines.run_mill(1, "remove", "node-2").stderr

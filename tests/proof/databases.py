@@ -226,7 +226,8 @@ async def test_backup_brings_the_application_back(tmp_path: Path, name: str) -> 
 
             await site.add_staging()
             by_hand = {"reports"} if engine.login else set()
-            assert await site.restore("data-staging", "--from", "data") >= exempt | by_hand
+            seed = ("--from", "data", "--allow-unsafe", "data-staging")
+            assert await site.restore("data-staging", *seed) >= exempt | by_hand
             locked = " locked:changeme" if "POSTGRES" in engine.env else ""
             await site.check_logins(
                 f"app:app-staging demo:demo legacy:changeme{locked}", "-staging"

@@ -391,7 +391,8 @@ def restore(world: StoryWorld) -> None:
     if world.forge.head.files.has_database:
         prod, staging = world.service_name("prod", "db"), world.service_name("staging", "db")
         world.run(world.admin, f"mill volume backup {prod}")
-        world.run(world.admin, f"mill volume restore {staging} --from {prod} --yes")
+        options = f"--from {prod} --allow-unsafe {staging} --yes"
+        world.run(world.admin, f"mill volume restore {staging} {options}")
 
 
 def restore_cluster(world: StoryWorld) -> None:

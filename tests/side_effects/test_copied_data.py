@@ -1,4 +1,4 @@
-"""`mill volume restore --from` names what would work on a copy of another stack's data."""
+"""`mill volume restore --from` lets no worker or schedule run on another stack's data."""
 
 from __future__ import annotations
 
@@ -14,11 +14,13 @@ variables {{ name = "shop" }}
 project = var.name
 service "db" {{
   image = "registry.test/db:1"
+  port  = 5432
   {HEALTH}
   volume "data" {{ path = "/data"; size = "1Gi"; backup {{ verify = false }} }}
   volume "spare" {{ path = "/spare"; size = "1Gi"; backup {{ verify = false }} }}
 }}
 service "worker" {{ image = "registry.test/shop:1"; {HEALTH} }}
+service "web" {{ image = "registry.test/shop:1"; port = 80; {HEALTH} }}
 task "migrate" {{ image = "registry.test/shop:1"; run = "before" }}
 task "report" {{ image = "registry.test/shop:1"; schedule = "0 3 * * *" }}
 """
@@ -32,7 +34,7 @@ def find_warning(output: str) -> str:
 @pytest.mark.parametrize(
     ("suffix", "option"), [("shop-staging", "--environment staging"), ("copy", "--var name=copy")]
 )
-def test_restore_from_another_stack_first_names_the_targets_services_and_schedules(
+def test_restore_from_another_stack_is_refused_while_a_worker_or_schedule_is_active(
     apps: AppWorld, suffix: str, option: str
 ) -> None:
     apps.install(SHOP, git=True)
@@ -41,12 +43,17 @@ def test_restore_from_another_stack_first_names_the_targets_services_and_schedul
     apps.mill("volume backup data-shop")
     restore = f"volume restore data-{suffix} --from data-shop --yes"
 
-    output = apps.mill(restore)
-    assert f"services db-{suffix}, worker-{suffix}; schedules report-{suffix}." in output
+    stops = [f"mill tasks report-{suffix} --pause", f"mill scale worker-{suffix}=0"]
+    assert " && ".join(stops) in apps.mill(restore, 6)
+    assert "another volume" in apps.mill(f"{restore} --allow-unsafe data-shop", 2)
+    assert apps.get_data(f"data-{suffix}").notes == []
+    apps.mill(f"{restore} --allow-unsafe data-{suffix}")
     assert apps.get_data(f"data-{suffix}").notes == ["order"]
 
-    apps.run(f"mill scale worker-{suffix}=0", f"mill tasks report-{suffix} --pause")
-    assert f": services db-{suffix}." in find_warning(apps.mill(restore))
+    for stop in stops:
+        assert stop in apps.mill(restore, 6)
+        apps.run(stop)
+    assert f": web-{suffix}." in find_warning(apps.mill(restore))
 
 
 def test_restore_within_one_stack_has_no_such_warning(apps: AppWorld) -> None:

@@ -40,7 +40,7 @@ RESTARTED = "web:container.alloc web:services.revision"
 CLOSED = "web:edge.routes web:services.maintenance"
 SCALED = "worker:container.{alloc,hostname} worker:services.replicas"
 RESTORED = "db:container.{alloc,mounts} data:volumes.*"
-ALL_RESTORED = "db{,-staging}:container.{alloc,mounts} data{,-staging}:volumes.*"
+
 ROWS = (
     Row("mill cluster plan ../cluster.mill"),
     Row("mill cluster apply ../cluster.mill --yes --prune"),
@@ -119,7 +119,7 @@ ROWS = (
     Row("mill volume cancel data", error="nothing to cancel"),
     Row("DELETE /v1/volumes/data", error="db"),
     Row("POST /v1/volumes/data/recover {}", error="data"),
-    Row("POST /v1/store/restore-volumes {}", ALL_RESTORED, again=ALL_RESTORED),
+    Row("mill volume restore --all"),
     Row("POST /v1/store/restore {}", error="not a cluster backup"),
     Row("POST /v1/restore {}", error="not a cluster backup"),
     Row("POST /v1/restore/finish {}", error="restore"),

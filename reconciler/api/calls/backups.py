@@ -141,6 +141,13 @@ class RestoreVolume(Stream[ProgressEventData], frozen=True):
     from_: Annotated[
         str | None, Query("Another volume whose backup to restore; that volume is unchanged")
     ] = None
+    allow_unsafe: Annotated[
+        str,
+        Query(
+            "This volume's name, to let workers and schedules run on another stack's data",
+            is_audited=True,
+        ),
+    ] = ""
 
 
 class RestoreLostVolume(Stream[ProgressEventData], frozen=True):
@@ -153,7 +160,7 @@ class RestoreLostVolume(Stream[ProgressEventData], frozen=True):
 
 
 class RestoreAllVolumes(Stream[ProgressEventData], frozen=True):
-    """Restore all held volumes or, if none is held, all volumes that have a backup."""
+    """Restore all held volumes."""
 
     route = Route(
         "POST", "/v1/store/restore-volumes", role="admin", streams="backup", idempotent=True

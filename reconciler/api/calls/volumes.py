@@ -49,11 +49,9 @@ class DeleteVolume(Call[DeletedResourceResponse], frozen=True):
     name: str
     lost: Annotated[
         bool,
-        Query(
-            "Mark the data on a lost node as lost; services that use the volume start with an "
-            "empty one"
-        ),
+        Query("Mark the data on a lost node as lost, and restore its newest backup if it has one"),
     ] = False
+    empty: Annotated[bool, Query("With `lost`, start empty even if there is a backup")] = False
 
 
 class KeepOrphanedData(Call[AdoptedVolumeResponse], frozen=True):

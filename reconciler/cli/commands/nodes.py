@@ -246,8 +246,8 @@ def remove_node(settings: CliSettings, node: str) -> None:
         warn(
             f"the data of volume {volume.name} is still on that machine, in "
             f"volumes/{volume.folder}: "
-            "rejoin the machine under the same name; if it is permanently lost, run mill volume "
-            f"forget --lost {volume.name} --restore (without --restore, the volume starts empty)",
+            "rejoin the machine under the same name; if it is permanently lost, run: mill volume "
+            f"forget --lost {volume.name}",
             settings,
         )
 

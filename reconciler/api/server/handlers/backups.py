@@ -21,16 +21,14 @@ from reconciler.api.types.volumes import (
     SetBackupStoreResponse,
     VolumeBackupRow,
 )
+from reconciler.errors import Unprocessable
 from reconciler.executor.leader.cluster_backup import (
     MAX_PACKS_BYTES,
     check_passphrase,
     create_backup,
 )
 from reconciler.executor.leader.volumes.backup_operations import BackupOperations
-from reconciler.executor.leader.volumes.recovery_operations import (
-    RecoveryOperations,
-    list_volumes_at_risk_of_replacement,
-)
+from reconciler.executor.leader.volumes.recovery_operations import RecoveryOperations
 from reconciler.fsm.state_records import (
     CLUSTER_BACKUP_KEY,
     IMAGES_BACKUP_KEY,
@@ -94,7 +92,6 @@ async def show_backup_store(
         stale=responses.stale_read_response_field(ctx),
         volumes=tuple(restorable_volumes(state)),
         held=tuple(name for name, record in sorted(state.volumes.items()) if record.is_held),
-        in_use=list_volumes_at_risk_of_replacement(state),
         cluster_backups=tuple(
             VolumeBackupRow(id=item.id, at=responses.format_rfc3339(item.at_ms), bytes=item.bytes)
             for item in cluster_backups.snapshots
@@ -148,7 +145,14 @@ async def back_up_volume(ctx: RequestContext, call: calls.BackUpVolume) -> Respo
 
 async def restore_volume(ctx: RequestContext, call: calls.RestoreVolume) -> Response:
     """Restore a volume from a backup. Its previous data is retained as a copy."""
-    return await _start_backup_job(ctx, "restore", call.name, call.at, call.from_)
+    if call.allow_unsafe not in ("", call.name):
+        raise Unprocessable(
+            f"cannot restore {call.name[:64]}: --allow-unsafe names another volume",
+            hint="name the volume that is restored",
+        )
+    return await _start_backup_job(
+        ctx, "restore", call.name, call.at, call.from_, allows_unsafe=bool(call.allow_unsafe)
+    )
 
 
 async def restore_lost_volume(ctx: RequestContext, call: calls.RestoreLostVolume) -> Response:
@@ -161,7 +165,7 @@ async def restore_lost_volume(ctx: RequestContext, call: calls.RestoreLostVolume
 
 
 async def restore_all_volumes(ctx: RequestContext, _call: calls.RestoreAllVolumes) -> Response:
-    """Restore all volumes. Validation errors precede the stream."""
+    """Restore all held volumes. Validation errors precede the stream."""
     steps = await RecoveryOperations(_backup_operations(ctx)).restore_all(
         _job_request_id(ctx), ctx.caller_name
     )
@@ -179,6 +183,8 @@ async def _start_backup_job(
     volume: str,
     backup_id: str = "",
     from_volume: str | None = None,
+    *,
+    allows_unsafe: bool = False,
 ) -> Response:
     """Start a backup, restore or verify job and stream its progress. Validation errors precede the
     stream.
@@ -191,6 +197,7 @@ async def _start_backup_job(
         _job_request_id(ctx),
         ctx.caller_name,
         from_volume,
+        allows_unsafe=allows_unsafe,
     )
     return responses.job_progress_stream_response(ctx, operations.follow_job(volume, job))
 

@@ -185,8 +185,10 @@ async def delete_volume(ctx: RequestContext, call: calls.DeleteVolume) -> Delete
         rescues = RescueOperations(operations)
         if not call.lost and (rescue := rescues.find(name)):
             await rescues.delete(rescue)
+        elif call.lost:
+            await operations.mark_data_as_lost(name, request, ctx.caller_name, is_empty=call.empty)
         else:
-            await (operations.mark_data_as_lost if call.lost else operations.delete)(name, request)
+            await operations.delete(name, request)
     return DeletedResourceResponse(index=ctx.local_cluster_state.index, name=name)
 
 

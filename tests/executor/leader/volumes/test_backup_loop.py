@@ -16,10 +16,7 @@ from reconciler.errors import Conflict, MillError
 from reconciler.executor.agent.backups import file_backups
 from reconciler.executor.leader.cluster_backup import create_backup
 from reconciler.executor.leader.volumes.new_volume_restores import restore_new_volumes
-from reconciler.executor.leader.volumes.recovery_operations import (
-    RecoveryOperations,
-    list_volumes_at_risk_of_replacement,
-)
+from reconciler.executor.leader.volumes.recovery_operations import RecoveryOperations
 from reconciler.executor.leader.volumes.store_changes import find_due_first_backups
 from reconciler.executor.leader.volumes.volume_work import cancel_work
 from reconciler.executor.requests import BackupJobProgress
@@ -34,6 +31,7 @@ from reconciler.fsm.state_records import (
     Deploy,
     Source,
     VolumeBackups,
+    VolumeRecovery,
 )
 from reconciler.language.spec import Volume, VolumeBackupSpec
 from reconciler.plan.backups import find_backup_problems
@@ -173,7 +171,7 @@ async def test_restore_onto_down_node_is_rejected_with_hint(backup_harness: Back
     await backup_harness.cluster.ledger.propose_command(c.SetNodeStatus("node-1", "down"))
     with pytest.raises(Conflict, match="db is on node-1, which is down") as caught:
         await backup_harness.operations.start_job("restore", "db")
-    assert "mill volume forget --lost db --restore" in caught.value.hint
+    assert "mill volume forget --lost db" in caught.value.hint
 
 
 @pytest.mark.slow
@@ -259,7 +257,6 @@ async def test_lost_volume_stays_held_while_the_store_fails_and_then_gets_its_da
     *_, failed = await collect_steps(await recovery.restore_all("two", "dan"))
     assert (failed.phase, failed.reason) == ("failed", "db")
     assert not any(alloc.live for alloc in ledger.state.active_allocs_of_service("db"))
-    assert list_volumes_at_risk_of_replacement(ledger.state) == ()
     repository.with_name("away").rename(repository)
     *_, restored, done = await collect_steps(await recovery.restore_all("three", "dan"))
     assert (restored.phase, restored.snapshot, done.phase) == (
@@ -522,7 +519,9 @@ async def test_restore_of_all_volumes_gives_each_volume_of_a_node_its_own_data(
     for name in ("db", "other"):
         node.containers.output_chunks = (f"rows of {name}".encode(),)
         await collect_steps(operations.follow_job(name, await operations.start_job("backup", name)))
-    assert list_volumes_at_risk_of_replacement(cluster.ledger.state) == ("db", "other")
+    for name in ("db", "other"):
+        held = c.MarkVolumeLost(name, True, VolumeRecovery(status="held"))
+        await cluster.ledger.propose_command(held)
     *_, last = await collect_steps(await RecoveryOperations(operations).restore_all("key", "dan"))
     assert last.phase == "done"
     for name, record in cluster.ledger.state.volumes.items():
@@ -549,29 +548,6 @@ async def test_store_that_cannot_be_opened_does_not_replace_the_current_one(
         assert (caught.value.problem_type == "store-taken") == (name == "taken")
         assert not hint or hint in caught.value.hint
         assert ledger.state.store == before
-
-
-@pytest.mark.slow
-async def test_restore_of_all_volumes_does_not_use_another_clusters_backup(
-    backup_harness: BackupHarness,
-) -> None:
-    cluster, node = backup_harness.cluster, backup_harness.node
-    volume = Volume(name="db", path="/data", size_bytes=1_000_000)
-    await cluster.has_ended(
-        await cluster.deploy(slow_start_service("db", volumes=(volume,), strategy="recreate"))
-    )
-    backup_harness.start_leader()
-    await backup_harness.stop_leader()
-    recovery = RecoveryOperations(backup_harness.operations)
-    with pytest.raises(MillError, match="nothing to restore"):
-        await recovery.restore_all("", "")
-    await node.back_up("theirs", line="other-1", dumps=True)
-    refused, last = await collect_steps(await recovery.restore_all("", ""))
-    assert "only another cluster's backups" in refused.reason
-    assert (last.phase, last.reason, cluster.ledger.state.backups) == ("failed", "db", {})
-    await node.back_up("own", line="test-1", dumps=True, anew=True)
-    await recovery.restore_all("", "")
-    assert cluster.ledger.state.backups["db"].job.kind == "restore"
 
 
 @pytest.mark.parametrize("backup_harness", [3], indirect=True)

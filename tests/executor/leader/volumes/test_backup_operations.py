@@ -13,10 +13,7 @@ from msgspec.structs import replace
 from reconciler.errors import Conflict, MillError, NotFound, Unavailable, Unprocessable
 from reconciler.executor.leader.volumes.backup_operations import BackupOperations
 from reconciler.executor.leader.volumes.backup_scheduler import BackupJobClient
-from reconciler.executor.leader.volumes.recovery_operations import (
-    RecoveryOperations,
-    list_volumes_at_risk_of_replacement,
-)
+from reconciler.executor.leader.volumes.recovery_operations import RecoveryOperations
 from reconciler.executor.rpc.messages import BackupJobReport
 from reconciler.executor.rpc.peer_client import BACKUP_JOB_RPC, PeerClient
 from reconciler.fsm import commands as c
@@ -169,7 +166,6 @@ async def test_restore_from_or_into_the_wrong_volume_is_refused(
     with pytest.raises(NotFound, match="typo"):
         await anext(RecoveryOperations(operations).restore_lost("typo", True, "", ""))
     assert operations.ledger.state is before
-    assert list_volumes_at_risk_of_replacement(before) == ("files",)
     for volume in ("db", "deleted"):  # neither has a node
         job = await operations.start_job("restore", volume, from_volume=volume)
         assert (job.node, job.seed_volume) == ("node-2", "")
@@ -197,36 +193,31 @@ async def test_only_a_retry_or_a_plain_restore_of_a_held_volume_joins_a_running_
 async def test_result_of_a_later_job_is_not_reported_as_that_of_a_restore(
     operations: BackupOperations,
 ) -> None:
-    progress = await RecoveryOperations(operations).restore_all("r", "")
-    jobs = {name: backups.job for name, backups in operations.ledger.state.backups.items()}
+    jobs = {name: await operations.start_job("restore", name) for name in ("db", "files")}
     for name, job in jobs.items():
         await submit(operations, c.EndBackupJob(volume=name, job=job.id, error="damaged"))
         await record_backup(operations, name)
     await operations.start_job("restore", "db")
-    *results, last = [step async for step in progress]
-    assert all("no longer available" in step.reason for step in results)
-    assert (last.phase, last.reason) == ("failed", "db, files")
     for name, job in jobs.items():
         with pytest.raises(NotFound, match="no longer available"):
             _ = [step async for step in operations.follow_job(name, job)]
 
 
 @pytest.mark.parametrize("is_backed_up", [True, False])
-async def test_restore_of_held_volumes_spares_a_volume_that_this_cluster_has_backed_up(
+async def test_restore_of_all_volumes_spares_those_that_are_not_held(
     operations: BackupOperations, is_backed_up: bool
 ) -> None:
     ledger, recovery = operations.ledger, RecoveryOperations(operations)
-    await submit(operations, HOLD)
     if is_backed_up:
         await record_backup(operations, "files")
-    assert list_volumes_at_risk_of_replacement(ledger.state) == (() if is_backed_up else ("files",))
+    before = ledger.state
+    assert [step.phase async for step in await recovery.restore_all("q", "")] == ["done"]
+    assert ledger.state is before
+    await submit(operations, HOLD)
     await recovery.restore_all("r", "")
-    job = ledger.state.backups["files"].job
-    assert (job is None) == is_backed_up
-    if job:
-        await submit(operations, c.EndBackupJob(volume="files", job=job.id, error="damaged"))
-    retried = await anext(await recovery.restore_all("r", ""))
-    assert (retried.volume, retried.reason) == ("files", "damaged" if job else "")
+    assert ledger.state.volumes["db"].recovery.status == "requested"
+    assert ledger.state.volumes["files"] == before.volumes["files"]
+    assert ledger.state.backups.get("files") == before.backups.get("files")
 
 
 RESTORE = c.BeginBackupJob(job="j", kind="restore", volume="db", node="node-1")
@@ -242,7 +233,6 @@ async def test_retried_restore_of_all_volumes_restores_only_the_held_one_and_onl
     await record_backup(operations, "files")
     await submit(operations, HOLD, replace(RESTORE, kind="verify"))
     progress = await recovery.restore_all("r", "")
-    assert (await anext(progress)).message == "not held, so it keeps its data"
     next_step = asyncio.ensure_future(anext(progress))
     done, _ = await asyncio.wait([next_step], timeout=2)  # of virtual time
     assert not done, "the verification is not reported as the restore"
@@ -251,7 +241,7 @@ async def test_retried_restore_of_all_volumes_restores_only_the_held_one_and_onl
     before = operations.ledger.state.backups
     retried = await recovery.restore_all("r", "")
     assert operations.ledger.state.backups == before
-    assert [step.phase async for step in retried] == ["doing", "volume_done", "done"]
+    assert [step.phase async for step in retried] == ["volume_done", "done"]
 
 
 @pytest.mark.parametrize(
@@ -308,7 +298,7 @@ async def test_restore_reports_each_step_once_and_ends_only_with_its_job(
     assert (retried[-1][0], operations.ledger.state.volumes["db"].folder) == ("done", job.folder)
 
 
-async def test_volume_of_a_preview_is_not_backed_up_or_restored_with_all_volumes(
+async def test_volume_of_a_preview_is_not_backed_up(
     operations: BackupOperations,
 ) -> None:
     state = operations.ledger.state
@@ -320,8 +310,6 @@ async def test_volume_of_a_preview_is_not_backed_up_or_restored_with_all_volumes
     with pytest.raises(Conflict, match="is deleted with preview shop-v2"):
         await operations.start_job("backup", "db")
     assert not operations.ledger.state.backups
-    await RecoveryOperations(operations).restore_all("", "")
-    assert list(operations.ledger.state.backups) == ["files"]
     assert await operations.start_job("restore", "db"), "a user may restore it by name"
 
 
@@ -330,6 +318,7 @@ async def test_restore_of_all_volumes_is_left_to_the_next_leader(
 ) -> None:
     for name in ("db", "files"):
         await record_backup(operations, name)
+    await submit(operations, HOLD)
     ledger, replica = memory_ledger()
     replica.machine.state, replica.leading = replace(operations.ledger.state, index=0), False
     with pytest.raises(Unavailable):  # the client retries this, but not a failed volume
@@ -440,8 +429,12 @@ async def test_restore_advises_a_migration_only_if_it_has_replaced_the_data(tmp_
         operations = make_operations(w.ledger)
         await submit(operations, c.SetBackupStore(operations.describe_store("/a", None, PASSWORD)))
         for error in ("damaged", ""):
-            progress = await RecoveryOperations(operations).restore_all("", "")
-            of_one = await follow_to_end(operations, w.ledger.state.backups["db"].job, error)
-            for steps in (of_one, [step async for step in progress]):
-                advice = [text.rpartition(": ")[2] for text in list_warnings(steps)]
-                assert advice == ([] if error else ["mill run migrate"])
+            job = await operations.start_job("restore", "db")
+            steps = await follow_to_end(operations, job, error)
+            advice = [text.rpartition(": ")[2] for text in list_warnings(steps)]
+            assert advice == ([] if error else ["mill run migrate"])
+        await submit(operations, HOLD)
+        progress = await RecoveryOperations(operations).restore_all("", "")
+        await submit(operations, RESTORE, ACTIVATE, END)
+        (warning,) = list_warnings([step async for step in progress])
+        assert warning.endswith("mill run migrate")
