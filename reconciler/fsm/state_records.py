@@ -1631,7 +1631,7 @@ MAX_REPOSITORIES = 200
 MAX_REFS = 1_000
 """The maximum number of refs per repository; each ref adds to every snapshot."""
 UNUSED_REPOSITORY_RETENTION_MS = 7 * 86_400_000
-"""How long a repository is kept after its last source is removed, or moves to another URL."""
+"""How long an empty repository is kept once no source follows it."""
 
 
 ObjectFormat = Literal["sha1", "sha256"]

@@ -107,7 +107,7 @@ SENT_AS = {
     "token create --service": "services={}",
     "ui set --client-id": "client={}",
     "ui set --scope": "scopes={}",
-    "volume forget --empty": "DELETE=/v1/volumes/* empty=true",
+    "volume forget --empty": "DELETE=/v1/volumes/* empty=true lost=true",
     "volume forget --lost": "GET=/v1/volumes/*",
     "volume forget --restore": "POST=*/recover",
     "volume restore --all": "GET=/v1/store",
