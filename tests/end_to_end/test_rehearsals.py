@@ -90,7 +90,7 @@ async def test_deploy_outcome_and_duration_match_rehearsal(
                 if candidate.trouble.endswith(case.fault)
             )
             before = len(traffic.failures)
-            await cluster.deploy(text, strategy=case.strategy)
+            await cluster.deploy(text, strategy=case.strategy, allow_unsafe=("web",))
             if case.fault == CRASHES:
                 await eventually(lambda: is_latest_deploy_done(client, reverts=True))
             record = next(
