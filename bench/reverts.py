@@ -34,7 +34,7 @@ def build_manifest(registry: str, number: int, *, crashes: bool) -> str:
     return f'''
 service "web" {{
   image = "{registry}/web:{"v2" if crashes else "v1"}"
-  port = 3000; replicas = 2; cpu = 0.1; memory = "64M"; watch = "1m"
+  port = 3000; replicas = 2; cpu = 0.1; memory = "64M"; watch = "1m"; standby = true
   env {{ ROUND = "{number}"; {extra} }}
   health {{ path = "/health"; interval = "1s"; deadline = "10s" }}
   route "app.example.com" {{}}

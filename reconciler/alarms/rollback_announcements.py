@@ -12,7 +12,6 @@ import msgspec
 
 from reconciler.alarms.alarm import Alarm, Severity, format_name_list
 from reconciler.alarms.hotfix_rules import describe_undone_hotfixes
-from reconciler.alarms.unproven_releases import name_unproven_release
 from reconciler.fsm.deploy_ids import deploy_order, is_from_before_restore
 from reconciler.fsm.source_deploy_holds import describe_commit
 from reconciler.fsm.state import State
@@ -91,8 +90,6 @@ def list_rollback_announcements(
                 if deploy.failure and is_awaiting_roll_forwards(state, deploy, now_ms):
                     continue  # the message must say what runs
                 if alarm := describe_rollback(state, state.sources[name], deploy, now_ms):
-                    if deploy.reverts:
-                        alarm = name_unproven_release(state, alarm, deploy.started_ms)
                     yield RollbackAnnouncement(
                         deploy.id, alarm, deploy.origin.kind != "rollback", deploy.committed
                     )

@@ -34,7 +34,6 @@ from reconciler.alarms.service_rules import evaluate_secret_alarms, evaluate_ser
 from reconciler.alarms.source_rules import evaluate_git_source_alarms
 from reconciler.alarms.stalled_operation_rules import evaluate_stalled_operation_alarms
 from reconciler.alarms.task_rules import evaluate_task_alarms
-from reconciler.alarms.unproven_releases import name_unproven_release
 from reconciler.alarms.volume_rules import (
     evaluate_backup_alarms,
     evaluate_ephemeral_data_alarms,
@@ -104,8 +103,6 @@ def evaluate_alarms(
         alarms = link_to_lower_causes(state, observed, alarms, memory or IncidentMemory(), now_ms)
     with tracker.track("alarm rule incident advice"), contain("", ""):
         alarms = [add_incident_advice(state, observed, alarm, now_ms) for alarm in alarms]
-    with tracker.track("alarm rule unproven releases"), contain("", ""):
-        alarms = [name_unproven_release(state, alarm, now_ms) for alarm in alarms]
     failures = [
         *((node, item) for node, health in observed.nodes.items() for item in health.failures),
         *(("", FailureReport(*item)) for item in tracker.list_failures(only_lasting=False)),

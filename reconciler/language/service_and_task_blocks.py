@@ -262,7 +262,7 @@ SERVICE_SCHEMA = BlockSchema(
             '["/app/thumbnails"]',
             value_formatting.format_nonempty_list,
         ),
-        "standby": AttributeSchema("standby", read_bool, "false", value_formatting.format_bool),
+        "standby": AttributeSchema("standby", read_bool, "true", value_formatting.format_bool),
         "stop_timeout": AttributeSchema(
             "stop_timeout_ms", read_duration_ms, '"1m"', value_formatting.format_stop_timeout
         ),

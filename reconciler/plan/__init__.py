@@ -23,8 +23,10 @@ sources and their commits, and `cluster_file` compares the cluster's own setting
 | When is a replica restarted? | `restart_policy` |
 | Why has a workload failed? | `needed_services`, `missing_containers`, `failing_worker_advice` |
 | Does a service fail requests? | `http_error_episodes`, `service_traffic` |
+| Which deploys and services are watched? | `default_watch`, `stateful_services`, `standby_choice` |
 | Does a watch pass? | `watches`, `error_rate_rollback`, `worker_failures` |
-| Can a failed watch bring the old version back? | `revert_preparation` |
+| Can a failed watch bring the old version back? | `revert_preparation`, `unproven_releases` |
+| Which request compares two versions? | `route_requests` |
 | What does a source's rollback deploy? | `rollback` |
 | What else does a rollback change? | `rollback_effects`, `kept_routes`, `port_allow_lists` |
 | Would a service lose its data? | `unsafe_changes` |

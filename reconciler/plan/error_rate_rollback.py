@@ -5,7 +5,9 @@ from __future__ import annotations
 import zlib
 from collections import Counter
 from collections.abc import Collection, Iterable
+from typing import NamedTuple
 
+from reconciler.language.spec import ServiceSpec
 from reconciler.versioned_structs import VersionedStruct, ignorable_by_older_nodes
 
 ERROR_WINDOW_S = 60
@@ -17,6 +19,11 @@ errors in 200 requests have a probability of 0.004 %.
 MIN_CLIENTS = 2
 """The minimum number of clients that must see errors, so that one client cannot force a rollback.
 """
+DEFAULT_MIN_CLIENTS = 5
+"""The same for a service without `watch_errors`, whose users have not asked for a rollback."""
+DEFAULT_WATCH_ERRORS = 50
+MIN_RECENT_ERRORS = 5
+"""The errors that show that a version still fails, once it has exceeded its limit."""
 MAX_VISITORS = 128
 """The size of the sample from which the share of clients with errors is taken."""
 BASELINE_FACTOR = 2
@@ -25,6 +32,19 @@ before the switch does not roll back its own fix.
 """
 MAX_REPORTED_PATHS = 3
 DROPPED_REASON = "the service closed the connection without a response"
+
+
+class ErrorLimit(NamedTuple):
+    """The share of errors that a watch allows, and how many clients must get them to count."""
+
+    percent: int
+    min_clients: int = MIN_CLIENTS
+
+
+def get_watch_error_limit(spec: ServiceSpec) -> ErrorLimit:
+    if spec.watch_errors:
+        return ErrorLimit(spec.watch_errors)
+    return ErrorLimit(DEFAULT_WATCH_ERRORS, DEFAULT_MIN_CLIENTS)
 
 
 class ResponseCounts(VersionedStruct, frozen=True, kw_only=True):
@@ -108,11 +128,13 @@ def is_share_above_limit(counts: ResponseCounts, limit_percent: int) -> bool:
     )
 
 
-def is_above_error_limit(counts: ResponseCounts, limit_percent: int) -> bool:
+def is_above_error_limit(
+    counts: ResponseCounts, limit_percent: int, min_clients: int = MIN_CLIENTS
+) -> bool:
     """Return whether the error rate exceeds `limit_percent`, with enough errors and clients."""
     return (
         counts.errors >= MIN_ERRORS
-        and len(counts.failed_clients) >= MIN_CLIENTS
+        and len(counts.failed_clients) >= min_clients
         and is_share_above_limit(counts, limit_percent)
     )
 
@@ -127,6 +149,21 @@ def exceeds_error_limit(new: ResponseCounts, old: ResponseCounts, limit_percent:
         is_above_error_limit(new, limit_percent)
         and new.errors * max(1, old.requests) > BASELINE_FACTOR * old.errors * new.requests
     )
+
+
+def judge_recent_errors(
+    counts: ResponseCounts, limit_percent: int, *, is_final: bool
+) -> bool | None:
+    """Return whether a version that has exceeded its limit still does, or None if the requests
+    since then cannot tell yet. With `is_final`, any number of requests decides.
+    """
+    is_above = is_share_above_limit(counts, limit_percent)
+    if is_above and counts.errors >= MIN_RECENT_ERRORS:
+        return True
+    has_enough_requests = limit_percent * counts.requests >= 100 * MIN_RECENT_ERRORS
+    if has_enough_requests and 2 * 100 * counts.errors <= limit_percent * counts.requests:
+        return False
+    return is_above if is_final and counts.requests else None
 
 
 def describe_error_rate_rollback(

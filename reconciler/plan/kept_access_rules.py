@@ -12,6 +12,7 @@ from ipaddress import collapse_addresses, ip_network
 import msgspec
 from msgspec.structs import replace
 
+from reconciler.fsm.apply_deploys import list_earlier_undone_deploys
 from reconciler.fsm.commands import StoreSpec
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, Revision, ServiceChange
@@ -118,7 +119,9 @@ def keep_access_in_revert(
             guarded.append(change)
     secrets = []
     if state.all_nodes_support_format(KEPT_LOGINS_FORMAT):
-        secrets = [c.name for c in failed.secrets if c.action == "update" and c.name in kept.logins]
+        undone = (*list_earlier_undone_deploys(state, failed), failed)
+        updated = {c.name for deploy in undone for c in deploy.secrets if c.action == "update"}
+        secrets = sorted(updated.intersection(kept.logins))
     warnings = (*kept.warnings, *describe_kept_logins(secrets))
     if restore_commands := format_restore_commands(state, map(targets.__getitem__, kept.specs)):
         warnings += (advise_on_restoring(restore_commands),)

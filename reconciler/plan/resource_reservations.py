@@ -512,7 +512,7 @@ def resource_claims_for_reverting_deploy(deploy: Deploy, state: State) -> Deploy
     earlier = (
         {record.name: record for record in deploy.before} if deploy.committed else state.services
     )
-    for change in deploy.changes:
+    for change in deploy.revertible_changes:
         exclusive.add(f"service {change.service}")
         service = earlier.get(change.service)
         revision = service.find_revision(service.live) if service else None

@@ -13,6 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from reconciler.errors import Conflict
+from reconciler.fsm.apply_deploys import list_earlier_undone_deploys
 from reconciler.fsm.declared_secrets import is_declared_by_source
 from reconciler.fsm.deploy_ids import deploy_number, deploy_order
 from reconciler.fsm.images import strip_cluster_registry_prefix
@@ -504,13 +505,17 @@ def list_warnings_of_revert(
 ) -> tuple[str, ...]:
     """Return the warnings of the automatic rollback of `failed`."""
     services = {change.service for change in changes}
-    later = list_deploys_after(state, failed.origin.source, failed.id, services)
+    undone = [*list_earlier_undone_deploys(state, failed), failed]
+    later = list_deploys_after(state, failed.origin.source, undone[0].id, services)
     secrets = [
         (change.name, change.version, change.previous_version)
-        for change in failed.secrets
+        for deploy in undone
+        for change in deploy.secrets
         if change.action == "update" and change.name not in kept_secrets
     ]
-    warnings = list_rollback_warnings(state, [failed, *later], changes, secrets)
+    warnings = list_rollback_warnings(
+        state, [*undone, *(d for d in later if d not in undone)], changes, secrets
+    )
     restored: list[ServiceChange | Task] = [*changes, *failed.before_tasks]
     for version in (get_version(state, record) for record in restored):
         if version.spec is not None:
@@ -521,7 +526,7 @@ def list_warnings_of_revert(
     reverted = list_changes_to_revert(state, failed, failed_service)
     warnings += tuple(
         f"{change.service} is not rolled back, because it runs a hotfix"
-        for change in failed.changes
+        for change in failed.revertible_changes
         if change not in reverted
     )
     return merge_warnings(warnings, {*state.services, *state.tasks})

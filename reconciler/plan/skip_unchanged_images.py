@@ -19,6 +19,7 @@ from reconciler.fsm.events import BuildFinishedEvent
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, ServiceChange, TaskChange
 from reconciler.language.spec import can_update_without_replacing_containers
+from reconciler.plan.default_watch import with_default_watch
 from reconciler.plan.deploy_plan import make_deploy_plan
 from reconciler.plan.diff import DesiredService, describe_kept_change
 from reconciler.plan.rejected_secrets import choose_secret_versions
@@ -40,6 +41,11 @@ def revise_deploy_for_unchanged_images(
         return (), ()
     tasks = tuple(_skip_run_if_same_image(state, change) for change in deploy.tasks)
     changes = _keep_containers(state, replace(deploy, tasks=tasks), suspects)
+    if changes:
+        revised = {change.service: change for change in changes}
+        merged = [revised.get(change.service, change) for change in deploy.changes]
+        watched = with_default_watch(state, deploy.origin, merged, state.specs)
+        changes = tuple(c for c in watched if c.service in revised or c not in deploy.changes)
     return changes, tuple(change for change in tasks if change not in deploy.tasks)
 
 

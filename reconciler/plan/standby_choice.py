@@ -18,6 +18,12 @@ WATCH_DEFAULTS_FORMAT = 22
 _Spec = TypeVar("_Spec", bound=Workload)
 
 
+def wants_standby(state: State, spec: ServiceSpec) -> bool:
+    if state.all_nodes_support_format(WATCH_DEFAULTS_FORMAT):
+        return spec.requests_standby
+    return spec.standby
+
+
 def with_recordable_standby(spec: _Spec, state: State) -> _Spec:
     """Return a manifest's spec without its `standby = true` while that is still the default, so
     that the manifest can be deployed during an upgrade.

@@ -19,6 +19,7 @@ from reconciler.fsm.state_records import (
 from reconciler.language.spec import ServiceSpec
 from reconciler.plan.releases.watch_results import list_interrupted_watches
 from reconciler.plan.releases.watch_scope import MIN_RECOVERY_MS, is_emergency, list_carried_watches
+from reconciler.plan.stateful_services import excludes_watch
 from reconciler.plan.stored_reasons import is_probe_failure, is_program_failure
 
 MAX_WORKER_FAILURES = 3
@@ -103,6 +104,8 @@ def select_workers_to_watch(
         old = state.live_spec(name)
         new = specs[name]
         if old is None or new is None or old.routes or new.watch_ms or change.watch_ms:
+            continue
+        if change.batch and excludes_watch(change.strategy, old, new, origin.kind == "rollback"):
             continue
         if not _is_down(state, name):
             workers.append(WatchedWorker(name, _find_recovery_ms(state, name), name in unproven))

@@ -34,7 +34,7 @@ CMD ["/busybox", "sh", "-c", "echo $TOKEN >/token; exec /busybox httpd -f -p 800
 SERVICE = """\
 service "{app}" {{
   build {{ dockerfile = "{app}/Dockerfile"; secrets = ["npm"] }}
-  port = 8000; cpu = 0.05; memory = "32M"; stop_timeout = "1s"
+  port = 8000; cpu = 0.05; memory = "32M"; stop_timeout = "1s"; watch = false
   env {{ TOKEN = "${{secret(token)}}" }}
   route "{app}.example.com" {{ }}
 }}

@@ -41,7 +41,7 @@ DEPLOY_CASES = (
     DeployCase("v1", strategy="recreate"),
     DeployCase("vbad", strategy="recreate", fault=NEVER_HEALTHY),
     DeployCase("v2", strategy="rolling"),
-    DeployCase("v1", 'watch = "30s"', 'EXIT_AFTER_MS = "5500"', CRASHES),
+    DeployCase("v1", 'watch = "30s"; standby = true', 'EXIT_AFTER_MS = "5500"', CRASHES),
     DeployCase("v1", "replicas = 3"),
     DeployCase("v2", "replicas = 1"),
     DeployCase("v1", f"replicas = 1; {DATA}"),

@@ -74,7 +74,7 @@ make_server("", 8000, respond).serve_forever()
 SERVICE = """\
 service "{name}" {{
   build {{ dockerfile = "apps/{name}/Dockerfile" }}
-  port = 8000; cpu = 0.1; memory = "64M"; stop_timeout = "1s"
+  port = 8000; cpu = 0.1; memory = "64M"; stop_timeout = "1s"; watch = false
   route "shop.example.com" {{ path = "/{name}" }}
 }}
 """

@@ -17,7 +17,7 @@ def manifest(tag: str, extra: str = "", strategy: str = "auto") -> str:
 service "web" {{
   image = "REG/web:{tag}"
   port = 3000; replicas = 2; cpu = 0.1; memory = "64M"; watch = "1m"; watch_errors = 5
-  strategy = "{strategy}"
+  strategy = "{strategy}"; standby = true
   env {{ {extra} }}
   health {{ path = "/health"; interval = "1s"; deadline = "10s" }}
   route "app.example.com" {{ path = "/" }}

@@ -82,7 +82,7 @@ def pause_route_updates(cluster: EndToEndCluster, node: str) -> Iterator[None]:
         assert ptrace(PTRACE_DETACH, pid, None, None) == 0
 
 
-@pytest.mark.parametrize("watch", ["", 'watch = "20s";'])
+@pytest.mark.parametrize("watch", ["", 'watch = "20s"; standby = true;'])
 async def test_no_request_fails_if_an_ingress_switches_after_the_stop_timeout(
     cluster: EndToEndCluster, watch: str
 ) -> None:

@@ -35,6 +35,7 @@ def make_service(name: str, **fields: object) -> ServiceSpec:
         "cpu_milli": 100,
         "memory_bytes": GIB // 8,
         "health": HealthCheckSpec(kind="tcp"),
+        "requests_standby": bool(fields.get("watch_ms") and fields.get("standby", True)),
     }
     return ServiceSpec(name=name, **{**defaults, **fields})
 
@@ -124,6 +125,8 @@ class PlanningCluster:
             if alloc.status == "stopping":
                 self.submit(c.SetAllocStatus(alloc=alloc.id, status="stopped", was="stopping"))
         self.submit(c.FinishDeploy(deploy))
+        if self.state.deploys[deploy].has_default_watch:  # the leader would let it pass
+            self.submit(c.EndDeployWatch(deploy, records_pass=True))
         return deploy
 
     def _start_new_allocs(self, deploy: str, change: ServiceChange) -> None:

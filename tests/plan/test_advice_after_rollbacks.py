@@ -5,22 +5,17 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from reconciler.alarms.alarm import make_alarm
 from reconciler.alarms.deploy_rules import evaluate_interrupted_watch_alarms
-from reconciler.alarms.rollback_announcements import list_rollback_announcements
-from reconciler.alarms.unproven_releases import name_unproven_release
 from reconciler.errors import Conflict
 from reconciler.fsm.state_records import (
     CommitApproval,
     DeployTrigger,
     GateApprovalsAndVerdict,
     Obstacle,
-    Preview,
     ReleaseGates,
     SourceDeployHold,
     TaskChange,
 )
-from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.plan.obstacle_json import ObstacleRow
 from reconciler.plan.releases.migrations import list_migration_warnings
 from reconciler.plan.releases.next_step import (
@@ -32,7 +27,6 @@ from reconciler.plan.releases.release_steps import decide_release_steps
 from reconciler.plan.releases.rollback_targets import check_live_release
 from reconciler.plan.releases.rolled_back import list_rolled_back_parts
 from reconciler.plan.releases.sync_requests import SyncOptions
-from reconciler.plan.releases.watch_results import runs_unproven_restored_release
 from tests.plan.cluster import PlanningCluster
 from tests.plan.watched_release import DEPLOY, NEW, NEXT, OLD, WEB, edit_release
 
@@ -40,10 +34,6 @@ HOLD = SourceDeployHold(source="prod", replaced=NEW)
 RELEASE = edit_release({}).deploys[DEPLOY]
 ROLLBACK = replace(RELEASE, id="d-900", origin=DeployTrigger(kind="rollback"), started_ms=500)
 CUT_SHORT = {"deploy.watch_until_ms": 0, "deploy.watch_ended_early": True}
-PREVIEW = {"state.preview_sources": {"prod": Preview(parent_source="main", ref="a", slug="a")}}
-FAILED = replace(RELEASE, id="d-900", reverted_by="d-901")
-REVERT = replace(RELEASE, id="d-901", reverts="d-900", origin=DeployTrigger(kind="manual"))
-ALARM = make_alarm(AlarmKind.SOURCE, "prod", "failed", "it fails")
 
 
 def add_deploys(edits, *deploys):
@@ -107,45 +97,6 @@ def test_alarm_of_an_interrupted_watch_lasts_while_another_source_waits():
     assert alarm.impact == "eu cannot deploy it until a watch passes"
 
 
-@pytest.mark.parametrize(
-    ("edits", "is_advised"),
-    [({}, True), (PREVIEW, False), ({"state.deploys": {DEPLOY: RELEASE}}, False)],
-)
-def test_further_rollback_is_not_advised_for_a_preview_or_a_first_release(edits, is_advised):
-    hint = name_unproven_release(add_deploys(edits | CUT_SHORT, FAILED, REVERT), ALARM, 0).hint
-    assert "was unproven" in hint
-    assert ("mill git rollback prod" in hint) == is_advised
-
-
-def test_unproven_version_is_not_named_without_a_recorded_release():
-    edits = {"state.deploys": {DEPLOY: RELEASE}, "origin.kind": "rollback"} | CUT_SHORT
-    state = add_deploys(edits, FAILED, REVERT)
-    assert runs_unproven_restored_release(state, "prod", 0)
-    assert name_unproven_release(state, ALARM, 0) == ALARM
-
-
-def test_message_about_a_revert_names_the_unproven_commit():
-    state = add_deploys(CUT_SHORT | {"origin.subject": "Raise the pool"}, FAILED, REVERT)
-    (message,) = list_rollback_announcements(state, "team", state.time_ms)
-    assert message.alarm.hint.startswith(f"{NEW[:7]} was unproven")
-
-
-@pytest.mark.parametrize(
-    ("kind", "subject", "edits", "is_named"),
-    [
-        (AlarmKind.SERVICE, "web", {}, True),
-        (AlarmKind.SERVICE, "web", {"state.sources": {}}, False),
-        (AlarmKind.BACKUP, "web", {}, False),
-        (AlarmKind.DEPLOY, DEPLOY, {}, True),
-        (AlarmKind.NODE, DEPLOY, {}, False),
-    ],
-)
-def test_only_failures_of_a_source_point_to_its_unproven_release(kind, subject, edits, is_named):
-    state = add_deploys(CUT_SHORT | edits, FAILED, REVERT)
-    alarm = name_unproven_release(state, make_alarm(kind, subject, "failed", "it fails"), 0)
-    assert ("was unproven" in alarm.hint) == is_named
-
-
 def test_undone_rollback_does_not_explain_the_hold_of_a_later_cancel():
     undone = replace(ROLLBACK, hold=HOLD, reverted_by="d-901")
     state = add_deploys({"source.hold": replace(HOLD, deploy="d-902")}, undone)
@@ -190,12 +141,3 @@ def test_failed_deploy_warns_only_of_the_migrations_that_it_reached():
     assert list_migration_warnings([failed]) == [
         "the migration schema ran for bbbbbbb and is not undone"
     ]
-
-
-def test_restored_release_stays_unproven_after_a_deploy_that_never_switched():
-    later = replace(RELEASE, id="d-902", committed=False, outcome="rolled_back")
-    assert runs_unproven_restored_release(add_deploys(CUT_SHORT, FAILED, REVERT, later), "prod", 0)
-
-
-def test_release_whose_watch_still_runs_is_not_called_unproven():
-    assert not runs_unproven_restored_release(add_deploys({}, FAILED, REVERT), "prod", 0)

@@ -116,14 +116,14 @@ FAILING = r.WatchedWorker("worker", recovered_ms=STATE.time_ms + 1)
         ("web", {"web.change.action": "create"}, False),
         ("worker", {}, True),
         ("worker", {"deploy.watched_workers": (r.WatchedWorker("other"),)}, False),
-        ("worker", {"worker.change.batch": 1}, False),
+        ("worker", {"worker.change.batch": 1}, True),
         ("worker", {"worker.change.slots": KEPT}, False),
         ("worker", {"web.change.watch_ms": 0}, False),
         ("worker", {"deploy.watched_workers": (FAILING,)}, False),
         ("worker", {"deploy.watched_workers": (replace(FAILING, lacks_pass=True),)}, True),
     ],
 )
-def test_watch_covers_the_services_that_surge_replaces(service, edits, expected):
+def test_watch_covers_the_services_that_it_replaces(service, edits, expected):
     deploy = edit_release(edits).deploys[DEPLOY]
     assert is_covered(deploy, deploy.find_service_change(service)) is expected
 

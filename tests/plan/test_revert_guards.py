@@ -5,12 +5,10 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from reconciler.alarms.alarm import make_alarm
 from reconciler.alarms.deploy_rules import (
     evaluate_interrupted_watch_alarms,
     evaluate_rollback_alarms,
 )
-from reconciler.alarms.unproven_releases import name_unproven_release
 from reconciler.errors import Conflict
 from reconciler.fsm.commands import ExtendDeployWatch, ReleaseSourceHold, WarnDeploy
 from reconciler.fsm.state_records import (
@@ -26,7 +24,6 @@ from reconciler.fsm.state_records import (
 from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.language.spec import Volume
 from reconciler.plan.releases.rollback_targets import check_live_release
-from reconciler.plan.releases.watch_results import runs_unproven_restored_release
 from reconciler.plan.revert_preparation import (
     list_failed_starts,
     list_started_standbys,
@@ -192,30 +189,6 @@ def test_failed_first_deploy_does_not_claim_that_a_previous_version_runs(action,
     )
     (alarm,) = evaluate_rollback_alarms(state, state.time_ms)
     assert alarm.impact.startswith(impact)
-
-
-def test_alarm_is_unchanged_unless_an_unproven_release_was_restored():
-    for kind in (AlarmKind.SERVICE, AlarmKind.DEPLOY, AlarmKind.SOURCE):
-        for subject in ("web", DEPLOY, "prod", "removed"):
-            alarm = make_alarm(kind, subject, "failed", "it fails")
-            assert name_unproven_release(edit_release({}), alarm, 0) == alarm
-
-
-@pytest.mark.parametrize(
-    ("ended_early", "kind", "is_unproven"),
-    [(True, "git", True), (False, "git", False), (True, "restart", False)],
-)
-def test_restored_release_is_unproven_if_its_watch_was_cut_short(ended_early, kind, is_unproven):
-    state = edit_release({"deploy.watch_until_ms": 0, "deploy.watch_ended_early": ended_early})
-    later = edit_release({"origin.kind": kind}).deploys[DEPLOY]
-    failed = replace(later, id="d-900", reverted_by="d-901")
-    revert = replace(later, id="d-901", reverts="d-900")
-    assert not runs_unproven_restored_release(state, "prod", 0)
-    state = replace(state, deploys=state.deploys | {failed.id: failed, revert.id: revert})
-    assert runs_unproven_restored_release(state, "prod", 0) == is_unproven
-    for subject, is_named in ((AlarmKind.SOURCE, is_unproven), (AlarmKind.APPROVAL, False)):
-        alarm = name_unproven_release(state, make_alarm(subject, "prod", "failed", "it fails"), 0)
-        assert ("was unproven" in alarm.hint) == is_named
 
 
 def test_extended_watch_keeps_its_excuses():

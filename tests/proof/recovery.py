@@ -57,6 +57,7 @@ service "db" {{
 }}
 
 service "web" {{
+  watch = "1s"
   image = "images.mill/web:v1"; port = 3000; memory = "32M"; replicas = 2
   env {{ VERSION = "RELEASE"; LOG_EVERY_MS = "2000" }}
   route "shop.example.com" {{ tls = true }}

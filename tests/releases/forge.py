@@ -52,6 +52,7 @@ service "web" {
   port         = 80
   bake         = "100ms"
   watch        = "%(watch)ds"
+  standby      = true
   watch_errors = 5
   env {
     MODE    = "${var.mode}"
@@ -65,6 +66,7 @@ WORKER_MANIFEST = """
 service "worker" {
   image = "registry.test/worker:%(worker)s"
   bake  = "100ms"
+  watch = false
   health { command = ["check"]; interval = "1m"; deadline = "2s" }
 }
 
@@ -81,6 +83,7 @@ task "report" {
 BLOG_MANIFEST = """
 service "blog" {
   image = "registry.test/blog:v%d"
+  watch = false
   bake  = "100ms"
   health { command = ["check"]; interval = "1m"; deadline = "2s" }
 }

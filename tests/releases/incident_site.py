@@ -44,6 +44,7 @@ class Site:
     def __init__(self) -> None:
         self.behaviours: dict[str, Behaviour] = {}
         self.rate = 3
+        self.addresses = 7
         self.statuses: Counter[int] = Counter()
 
     @property
@@ -100,7 +101,7 @@ class Site:
                     status=status,
                     service="web",
                     alloc=alloc,
-                    visitor=f"192.0.2.{number % 7}",
+                    visitor=f"192.0.2.{number % self.addresses}",
                     path="/about",
                     upload_ms=0,
                     duration_ms=10 if status else 5_000,
@@ -138,6 +139,8 @@ def running_site(
 
     block = f'health {{\npath = "/"; deadline = "15s"\n{health}\n}}'
     app = FILES["app.mill"].replace(HEALTH, f"{block}\n{settings}", 1)
+    if "standby" in settings:
+        app = app.replace("; standby = true", "", 1)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(_FaultyRuntime, "get_health_probe_target", get_target_with_alloc)
         patch.setattr(StoryEventLoop, "sock_recv", receive)

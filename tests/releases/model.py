@@ -53,7 +53,7 @@ MANIFEST = """
 service "web%(suffix)s" {
   %(image)s
   port  = 80
-  watch = "1m"
+  watch = "1m"; standby = true
   env { PASSWORD = "${secret(smtp)}" }
   route "shop%(suffix)s.example.com" { }
 }

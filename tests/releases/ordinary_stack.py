@@ -49,7 +49,7 @@ FILES = {
 service "web" {{
   build {{ context = "app" }}
   port  = 80
-  watch = "{WATCH_S}s"
+  watch = "{WATCH_S}s"; standby = true
   {HEALTH}
   route "shop.example.com" {{ }}
 }}

@@ -93,7 +93,7 @@ def test_hotfix_is_reported_as_gone_if_its_web_service_fails_after_its_worker(st
     hotfix = stack.reader.get_json("/v1/deploys")["deploys"][0]["id"]
     stack.cluster.wait(WATCH_S - 3)
     stack.crash("web", "fix")
-    assert "unproven" not in wait_for_message(stack, f"the hotfix {hotfix} is gone, because web-")
+    wait_for_message(stack, f"the hotfix {hotfix} is gone, because web-")
     assert not stack.is_serving("web", "fix")
 
 
@@ -130,28 +130,20 @@ def test_advice_keeps_the_target_of_a_rollback_that_a_singleton_fails(tmp_path: 
 
 
 @pytest.mark.parametrize("is_bad", [True, False])
-def test_restored_release_is_named_as_unproven_until_it_passes_or_goes(
+def test_restored_release_that_crashes_too_is_rolled_back_and_announced(
     stack: Stack, is_bad: bool
 ) -> None:
     add_receiver(stack)
-    unproven = f"{release(stack, 'v2')[:7]} was unproven"
+    unproven = release(stack, "v2")[:7]
     release(stack, "v3")
     stack.crash("web", "v3")
     stack.wait_until(lambda: stack.list_serving("web") == {frozenset({"v1", "v2"})}, "the revert")
     if is_bad:
         stack.faults["web", "v2"] = Fault("crash")
         stack.crash("web")
-    message = wait_for_message(stack, "was rolled back")
-    assert unproven in message
-    if is_bad:
-        alarms = {a["id"]: str(a) for a in stack.reader.get_json("/v1/alarms")["alarms"]}
-        assert unproven in alarms["service:web"]
-        assert unproven in alarms["source:prod"]
-        assert follow_advice(stack, message) == "mill git rollback prod"
-        assert stack.list_serving("web") == {frozenset({"v1"})}
-    else:
-        stack.settle()
-    assert "unproven" not in stack.run("mill alarms").text
+        assert unproven in wait_for_message(stack, "failed when a rollback restored it")
+    stack.settle()
+    assert stack.list_serving("web") == {frozenset({"v1"} if is_bad else {"v1", "v2"})}
 
 
 def test_advice_on_a_failing_worker_on_every_node_gives_a_valid_manifest(tmp_path: Path) -> None:

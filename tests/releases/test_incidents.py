@@ -270,6 +270,7 @@ def test_bad_release_is_reverted_at_once_only_if_it_answers_nothing(
         site.wait(2)
         site.release("v2")
         site.rate = rate
+        site.addresses = 4  # too few for the limit of errors, so the probes decide
         site.wait(10)
         site.behaviours["v2"] = behaviour
         site.stack.wait_until(lambda: "v1" in site.list_containers().values(), "v1 starts")

@@ -20,7 +20,8 @@ NOTICE = "web is in maintenance mode, which ada turned on at 20"
 
 @pytest.fixture
 def stack(tmp_path: Path) -> Iterator[Stack]:
-    with running_stack(tmp_path) as running:
+    files = {"app.mill": FILES["app.mill"].replace("; standby = true", "")}
+    with running_stack(tmp_path, files=files) as running:
         yield running
 
 

@@ -1,4 +1,4 @@
-"""With `standby = false`, old containers stop at the switch, and start again before a rollback."""
+"""Without `standby`, old containers stop at the switch, and start again before a rollback."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.slow
 
 V1 = frozenset({"v1"})
 SCHEDULER = f'service "beat" {{ build {{ context = "app" }}; singleton = true; {HEALTH} }}\n'
-APP = FILES["app.mill"].replace("port  = 80", "port  = 80; standby = false")
+APP = FILES["app.mill"].replace("; standby = true", "")
 
 
 @pytest.fixture

@@ -66,6 +66,7 @@ def test_second_copies_standbys_and_task_runs_do_not_count(stack: Stack) -> None
     """Two copies of the service fit into the node's memory, but exceed its budget."""
     size_bytes = find_room_bytes(stack) // 2 + 2 * MB
     settings = 'port = 80; watch = "20s"; bake = "10s"; route "cache.example.com" { }'
+    settings += "; standby = true"
     write_cache(stack, size_bytes, 1, settings)
     deploy_cache(stack)
     write_cache(stack, size_bytes, 1, f'{settings}\n user = "2"')

@@ -117,7 +117,9 @@ def test_worker_is_watched_without_a_standby_and_rolled_back_after_a_crash(
     world.cluster.runtimes[node].by_alloc[alloc].mark_exited(ContainerExit(1, oom=False))
     world.cluster.wait(5)
     assert world.running_version("api").tag == "v1"
-    assert "`watch` has no effect for api" in deploy_api(world, "v3", "singleton = true")
+    assert "warning" not in deploy_api(world, "v3", "singleton = true")
+    volume = 'volume "data" { path = "/data"; size = "1Gi"; backup = false }'
+    assert "`watch` has no effect for api" in deploy_api(world, "v4", volume)
 
 
 def test_rollback_that_is_undone_at_once_gets_one_message(world: StoryWorld) -> None:

@@ -114,7 +114,8 @@ def test_deploy_warns_about_settings_that_may_not_work(
         + service % ("tool", ""),
         "seccomp": (service % ("chromium", "")).replace('"tool"', '"browser"'),
         "later pulls may fail": service % ("tool", 'registry_auth = "job"'),
-        "`watch` has no effect": service % ("next", 'watch = "1m"; singleton = true'),
+        "`watch` has no effect": service
+        % ("next", 'watch = "1m"; volume "tool" { path = "/data"; size = "1Gi" }'),
     }.items():
         with subtests.test(text):
             world.write({"tool/app.mill": manifest})

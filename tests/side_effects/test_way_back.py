@@ -19,7 +19,8 @@ from reconciler.fsm.codec import decode_log_entry, encode_state_snapshot
 from reconciler.fsm.images import BuildInputs, BuildReads
 from reconciler.fsm.state import State
 from tests.releases.incident_site import BUSY, HEALTH_PATH_FAILS, running_site
-from tests.releases.ordinary_stack import running_stack
+from tests.releases.ordinary_stack import FILES, running_stack
+from tests.releases.plain_site import Page, running_plain_site
 from tests.side_effects.monorepo import Monorepo
 from tests.side_effects.outside import make_digest
 from tests.side_effects.world import REPOSITORY, World
@@ -49,6 +50,7 @@ IGNORED_FACTS = (
     "task_specs",
     "unhealthy_routing",
     "unhealthy_at_start",
+    "replaced_versions",
     "upgrades",
     "tolerated_image_volumes",
 )
@@ -262,7 +264,8 @@ def test_previous_release_computes_the_same_state(
 
 
 def test_release_of_an_earlier_commit_keeps_the_way_back(tmp_path: Path) -> None:
-    with running_stack(tmp_path, "--after staging --approval") as stack:
+    files = {"app.mill": FILES["app.mill"].replace("; standby = true", "")}
+    with running_stack(tmp_path, "--after staging --approval", files) as stack:
         stack.user.read("mill token create --name ada")
         commits = []
         for change in "abcdefg":
@@ -274,6 +277,20 @@ def test_release_of_an_earlier_commit_keeps_the_way_back(tmp_path: Path) -> None
     assert replay_in_release(tmp_path, LAST_RELEASE_COMMIT, stack.cluster, state) == []
 
 
+def test_default_watches_keep_the_way_back(tmp_path: Path) -> None:
+    with running_plain_site(tmp_path, gates="--after staging") as site:
+        stack = site.stack
+        for change in ("v2", "v3", "v4"):
+            stack.push(change, "app")
+            stack.wait_until(lambda c=change: stack.is_serving("web-staging", c), "staging serves")
+        site.visitors = 20
+        site.pages["v4", "/pay"] = Page(500)
+        stack.settle()
+        state = site.state
+    assert any(deploy.reverts for deploy in state.deploys.values())
+    assert replay_in_release(tmp_path, LAST_RELEASE_COMMIT, stack.cluster, state) == []
+
+
 def test_rebuild_keeps_the_way_back(repo: Monorepo, tmp_path: Path) -> None:
     repo.run("mill scale web=2")
     repo.rebuild()
@@ -282,7 +299,7 @@ def test_rebuild_keeps_the_way_back(repo: Monorepo, tmp_path: Path) -> None:
 
 
 def test_incidents_keep_the_way_back(tmp_path: Path) -> None:
-    with running_site(tmp_path) as site:
+    with running_site(tmp_path, "standby = false") as site:
         site.behaviours["v1"] = BUSY
         site.wait(40)
         site.release("v2")

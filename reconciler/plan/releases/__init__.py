@@ -11,6 +11,7 @@ or a hotfix makes one. A scaling or a single service's rollback is a difference 
 | Which commit may be deployed next? | `next_commit`, `promotion` |
 | Can a commit still be released after later ones have passed? | `tested_commits` |
 | Has a commit passed its watch? | `watch_results`, with `watch_scope` and `hotfix_overlaps` |
+| Which versions have never passed a watch? | `unproven_deploys` |
 | Does a newer commit wait for a watch? | `busy_branch` |
 | What has become of a commit that is not live? | `commit_progress` |
 | What has changed in the cluster? | `change_history` |

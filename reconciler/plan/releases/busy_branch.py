@@ -33,6 +33,8 @@ def seconds_until_watch_may_be_replaced(state: State, source: Source, now_ms: in
     is_masked = history.hotfixed or source.applied in history.masked_watches
     if watch is None or watch.result not in ("running", "passed") or is_masked or passed.problem:
         return 0  # waiting would not let the commit pass
+    if watch.deploy.has_default_watch:
+        return 0  # it passes even if it is replaced
     replaced: set[str] = set()
     running: set[str] = set()
     end_ms = 0
@@ -45,13 +47,14 @@ def seconds_until_watch_may_be_replaced(state: State, source: Source, now_ms: in
             end_ms = 0
             continue
         if changes_workloads(deploy):
+            period_ms = 0 if deploy.has_default_watch else deploy.watch_period_ms
             is_early = was_interrupted or deploy.started_ms < end_ms
             is_skipped = is_early and running.isdisjoint(passed.commits)
             replaced = replaced | running if is_skipped else set()
             running = set()
-            was_interrupted = deploy.watch_ended_early
+            was_interrupted = deploy.watch_ended_early and bool(period_ms)
             # The gate counts from the deploy's end once the revision of its switch is pruned.
-            end_ms = max(end_ms, deploy.ended_ms + deploy.watch_period_ms)
+            end_ms = max(end_ms, deploy.ended_ms + period_ms)
         running.add(release.commit)
     if len(replaced) < MAX_REPLACED_COMMITS:
         return 0

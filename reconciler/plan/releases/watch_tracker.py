@@ -15,6 +15,7 @@ from reconciler.plan.releases.watch_scope import (
     is_carried,
     is_covered,
     is_replacement,
+    is_restored_by_revert,
 )
 
 
@@ -142,10 +143,19 @@ def find_service_result(state: State, deploy: Deploy, service: str) -> WatchResu
     if change is None or not is_covered(deploy, change):
         return None
     if is_carried(state, deploy, change):
-        return "running"
+        # The rest of a default watch only looks out for a failure, and nothing waits for it.
+        is_awaited = not deploy.has_default_watch or is_restored_by_revert(state, deploy)
+        return "running" if is_awaited else None
     if deploy.carried_watch and service in deploy.carried_watch.passed:
         return "passed"
-    if deploy.watch_ended_early and not (change.watch_ms or find_carried_failure(deploy, service)):
+    has_failed = find_carried_failure(deploy, service) is not None
+    if (
+        deploy.has_default_watch
+        and deploy.carried_watch
+        and not (has_failed or deploy.excess_errors)
+    ):
+        return None
+    if deploy.watch_ended_early and not (change.watch_ms or has_failed):
         return None  # an interrupted watch counts for a worker only if the worker failed
     return deploy.watch_result
 

@@ -21,7 +21,7 @@ from tests.executor.leader.source_with_secrets import (
 
 ADA = DeployTrigger(kind="rollback", author="ada")
 YEAR_MS = 365 * 86_400_000
-WATCHED = '\n watch = "1m"\n route "shop.example.com" { }'
+WATCHED = '\n watch = "1m"\n standby = true\n route "shop.example.com" { }'
 
 
 def app(user: int | str, *, worker: int = 1) -> str:

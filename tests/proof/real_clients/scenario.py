@@ -93,7 +93,7 @@ class ClientScenario:
         nodes = ", ".join(f'"node-{number}"' for number in server_machines)
         common = f'cpu = 0.1; memory = "256M"; nodes = [{nodes}]; env {{ VERSION = "{version}" }}'
         servers = SERVERS_MANIFEST.replace("COMMON", common)
-        servers = servers.replace("; WATCH", '; watch = "1h"' if watch else "")
+        servers = servers.replace("; WATCH", '; watch = "1h"; standby = true' if watch else "")
         self.machines.deploy_successfully(1, servers + CLIENTS_MANIFEST % self.clients_machine)
 
     def read_calls(self, client: str, since: float = 0.0) -> list[Call]:

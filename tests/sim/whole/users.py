@@ -215,7 +215,8 @@ class SimUsers:
                     user=str(rng.randrange(5)),
                     replicas=replicas,
                     strategy=rng.choice(("auto", "auto", "rolling", "recreate")),
-                    watch_ms=rng.choice((0, 3_000, 20_000)),
+                    watch_ms=(watch_ms := rng.choice((0, 3_000, 20_000))),
+                    requests_standby=bool(watch_ms),
                 )
                 good = replace(good, watch_errors=5 if good.watch_ms and good.routes else 0)
             self.desired_specs[name] = good
@@ -313,6 +314,7 @@ def service(name: str, **changes: object) -> ServiceSpec:
             depends_on=depends_on,
             port=None if name == "worker" else 80,
             bake_ms=300,
+            requests_standby=bool(changes.get("watch_ms") and changes.get("standby", True)),
             stop_timeout_ms=500,
             singleton=name == "clock",
             volumes=(Volume(name="ticks", path="/data", size_bytes=10**9),)

@@ -8,10 +8,16 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
+from collections.abc import Awaitable, Callable
 
 import h11
 
+from reconciler.errors import MillError
 from reconciler.net.netns import create_socket_in_namespace
+from reconciler.plan.route_requests import RouteRequest, RouteResponse
+
+RequestRoute = Callable[[str, RouteRequest, float], Awaitable[RouteResponse]]
+"""Sends a request to the container with an address, and waits for at most some seconds."""
 
 READ_BYTES = 64 * 1024
 
@@ -61,3 +67,26 @@ async def fetch_response(
                     break
                 body += event.data
         return response.status_code, body
+
+
+async def skip_route_request(_address: str, _request: RouteRequest, _s: float) -> RouteResponse:
+    """Send nothing, for a leader whose containers are simulated."""
+    return RouteResponse("unsent")
+
+
+async def request_route(
+    netns_path: str, address: str, request: RouteRequest, timeout_s: float
+) -> RouteResponse:
+    """Send a GET request to a container, and classify the response. A redirect is not followed."""
+    try:
+        headers = [(name.encode(), value.encode()) for name, value in request.headers.items()]
+        get = h11.Request(method="GET", target=request.path, headers=headers)
+        async with asyncio.timeout(timeout_s):
+            status = await send_request(netns_path, address, request.port, get)
+    except (ConnectionError, h11.RemoteProtocolError):
+        return RouteResponse("failed", "no HTTP response")
+    except TimeoutError:
+        return RouteResponse("silent", "no response in time")
+    except (MillError, OSError, h11.LocalProtocolError):
+        return RouteResponse("unsent")
+    return RouteResponse("passed" if status < 500 else "failed", f"HTTP {status}")

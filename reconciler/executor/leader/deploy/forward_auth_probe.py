@@ -24,6 +24,7 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Allocation, Deploy, DeployFailure, WarningLabel
 from reconciler.language.forward_auth import check_style, check_url_path
 from reconciler.language.spec import ForwardAuthTarget, Route, ServiceSpec
+from reconciler.plan.route_requests import CLIENT_ADDRESS, SAFE_PATH_CHARS, choose_request_host
 from reconciler.plan.warning_labels import list_warning_labels
 
 TIMEOUT_S = 5.0
@@ -32,15 +33,12 @@ MAX_CONCURRENT_PROBES = 8
 MAX_WARNINGS = 20
 """Each warning is a log entry, and one mistake may affect every route of a cluster."""
 PROBE_PAGE = "mill-probe"
-CLIENT_ADDRESS = "203.0.113.1"
-"""A documentation address (RFC 5737), which no rule for an internal network exempts."""
 
 MAX_BODY_BYTES = 16 * 1024
 _HTML_DOCUMENT_RE = re.compile(
     rb"(?is)(?:\xef\xbb\xbf|\s|<\?xml[^>]*>|<!--.*?-->)*+<(?:!doctype\s+html|html[\s>])"
 )
 """The start of a whole page. The type proves nothing: Express sends even `OK` as `text/html`."""
-_SAFE_PATH_CHARS = "/%:@!$&'()*+,;=~"
 
 
 class _GuardedRoute(NamedTuple):
@@ -237,7 +235,7 @@ async def _probe_route(netns_path: str, alloc: Allocation, guarded: _GuardedRout
     approval = ""
     warning = ""
     for path in (guarded.route.path, f"{guarded.route.path.rstrip('/')}/{PROBE_PAGE}"):
-        request = _build_check(guarded, quote(path, safe=_SAFE_PATH_CHARS))
+        request = _build_check(guarded, quote(path, safe=SAFE_PATH_CHARS))
         status, body = await fetch_response(
             netns_path, alloc.address, alloc.port or 0, request, MAX_BODY_BYTES
         )
@@ -260,7 +258,7 @@ def _describe_page(guarded: _GuardedRoute, request: h11.Request, status: int) ->
 def _build_check(guarded: _GuardedRoute, path: str) -> h11.Request:
     """Build the check for a browser's request for `path`."""
     route = guarded.route
-    host = "example.com" if route.host == "*" else route.host.replace("*", "any")
+    host = choose_request_host(route)
     url = check_url_path(guarded.target)
     match style := check_style(guarded.target):
         case "fixed":

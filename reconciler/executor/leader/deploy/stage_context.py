@@ -10,6 +10,7 @@ import msgspec
 import structlog
 
 from reconciler.executor.leader.agent_connections import AgentPool
+from reconciler.executor.leader.deploy.container_requests import RequestRoute, skip_route_request
 from reconciler.executor.leader.deploy.forward_auth_probe import (
     ProbeForwardAuth,
     find_opened_route,
@@ -82,6 +83,7 @@ class DeployContext(msgspec.Struct, frozen=True):
     probe_forward_auth: ProbeForwardAuth = skip_forward_auth_probe
     restore_volumes: Callable[[DeployContext], Awaitable[None]] | None = None
     prepare_data: Callable[[DeployContext], Awaitable[None]] | None = None
+    request_route: RequestRoute = skip_route_request
     awaited_replicas: dict[str, str] = msgspec.field(default_factory=dict)
     """By service, the replica that keeps its update from stopping the next one, with the reason."""
     _proposal_slots: asyncio.Semaphore = msgspec.field(

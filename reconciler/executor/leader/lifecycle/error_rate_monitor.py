@@ -16,23 +16,29 @@ from reconciler.errors import MillError
 from reconciler.executor.agent.http_error_counts import ResponseCountsQuery, ResponseCountsReport
 from reconciler.executor.leader.agent_connections import AgentPool
 from reconciler.executor.leader.lifecycle.planned_outages import PlannedOutageTracker
+from reconciler.fsm.allocation_index import find_allocs_of_service
 from reconciler.fsm.commands import RecordWatchErrors
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Allocation, Deploy, DeployFailure, ServiceChange
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.error_rate_rollback import (
     ERROR_WINDOW_S,
+    ErrorLimit,
     ResponseCounts,
     describe_error_rate_rollback,
     exceeds_error_limit,
+    get_watch_error_limit,
     is_above_error_limit,
     merge_response_counts,
 )
+from reconciler.plan.releases.unproven_deploys import find_unproven_predecessor
 from reconciler.plan.releases.watch_scope import list_changes_in_watch
 
 log = structlog.get_logger()
 
 POLL_INTERVAL_S = 1.0
+MAX_SERVICES_PER_S = 20
+"""A deploy with more routed services is polled less often, because each takes a query per node."""
 QUERY_TIMEOUT_S = 2.0
 """An unresponsive node delays each decision by this long."""
 
@@ -51,16 +57,18 @@ async def try_query_node(
         return None
 
 
-def error_rate_limits_for_deploy(state: State, deploy: Deploy) -> list[tuple[ServiceChange, int]]:
+def error_rate_limits_for_deploy(
+    state: State, deploy: Deploy
+) -> list[tuple[ServiceChange, ErrorLimit]]:
     """Return the deploy's service updates whose HTTP error rate is monitored afterwards, each with
-    its limit in percent (`watch_errors`).
+    its limit.
     """
     specs = (
         (change, state.specs.get(change.spec_hash))
         for change in list_changes_in_watch(state, deploy)
         if change.watch_ms and change.action == "update"
     )
-    return [(change, spec.watch_errors) for change, spec in specs if spec and spec.watch_errors]
+    return [(change, get_watch_error_limit(spec)) for change, spec in specs if spec and spec.routes]
 
 
 def _find_switch_time_ms(state: State, watched: Deploy) -> int:
@@ -75,6 +83,10 @@ def _find_switch_time_ms(state: State, watched: Deploy) -> int:
         ),
         (watched.watch_until_ms or watched.carried_until_ms) - watched.watch_period_ms,
     )
+
+
+def _list_live_nodes(state: State) -> set[str]:
+    return {name for name, node in state.nodes.items() if node.status != "down"}
 
 
 def _is_from_failed_deploy(state: State, alloc: Allocation) -> bool:
@@ -103,6 +115,7 @@ class DeployErrorRateMonitor:
         # By service and node, and kept while a node is unresponsive or has restarted.
         self._baselines: dict[str, dict[str, ResponseCounts]] = {}
         self._requests: dict[tuple[str, str], int] = {}
+        self._recovered_s: dict[str, float] = {}
         self.excess_errors = deploy.excess_errors
         self.undecided: dict[str, str] = {}
         self._outages = PlannedOutageTracker()
@@ -113,6 +126,20 @@ class DeployErrorRateMonitor:
         """Poll again after a failure that did not count."""
         if self.failure.done():
             self.failure = asyncio.create_task(self._wait_for_failure())
+
+    def forget_errors(self, service: str) -> None:
+        """Count only a service's later responses, because it has recovered."""
+        self._recovered_s[service] = self._ledger.clock.monotonic()
+        self.resume()
+
+    async def count_responses(self, service: str, window_s: int) -> tuple[ResponseCounts, int]:
+        """Return a service's responses of the last seconds, and its limit in percent."""
+        state = self._ledger.state
+        for change, limit in error_rate_limits_for_deploy(state, self._deploy):
+            if change.service == service and window_s > 0:
+                reports = await self._collect(change, _list_live_nodes(state), window_s=window_s)
+                return merge_response_counts(item.new for item in reports.values()), limit.percent
+        return ResponseCounts(), 0
 
     async def stop(self) -> None:
         self.failure.cancel()
@@ -140,7 +167,8 @@ class DeployErrorRateMonitor:
         failure.
         """
         while True:
-            await asyncio.sleep(POLL_INTERVAL_S)
+            count = len(error_rate_limits_for_deploy(self._ledger.state, self._deploy))
+            await asyncio.sleep(max(POLL_INTERVAL_S, count / MAX_SERVICES_PER_S))
             if failure := await self.poll():
                 return failure
 
@@ -158,39 +186,44 @@ class DeployErrorRateMonitor:
                 )
         return next(filter(None, failures), None)
 
-    async def _check(self, change: ServiceChange, limit_percent: int) -> DeployFailure | None:
+    async def _check(self, change: ServiceChange, limit: ErrorLimit) -> DeployFailure | None:
         """Return a failure if a service's errors call for a rollback.
 
         A node that does not respond contributes no counts. If the others report a rate above the
         limit, the watch cannot pass until that node responds or is `down`.
         """
         state = self._ledger.state
-        nodes = {name for name, node in state.nodes.items() if node.status != "down"}
-        reports = await self._collect(change, nodes)
+        nodes = _list_live_nodes(state)
+        window_s = ERROR_WINDOW_S
+        if recovered_s := self._recovered_s.get(change.service):
+            window_s = int(self._ledger.clock.monotonic() - recovered_s)
+        reports = await self._collect(change, nodes, window_s=window_s)
         new, old = self._merge(change.service, reports)
         state = self._ledger.state
         now_s = self._ledger.clock.monotonic()
         has_outage = self._outages.affects_errors_of(state, change.service, now_s)
         rebooted = self._outages.list_rebooted_nodes(state, self._agents, change.service, now_s)
         reliable = reports.keys() - rebooted
-        if reliable == nodes or 100 * new.errors <= limit_percent * new.requests:
+        if reliable == nodes or 100 * new.errors <= limit.percent * new.requests:
             self.undecided.pop(change.service, None)
         elif reports.keys() == nodes:
             self.undecided[change.service] = "a node's restart kept its errors from being judged"
         else:
             self.undecided[change.service] = "a node did not report its failed requests"
-        if reliable != nodes and is_above_error_limit(new, limit_percent):
+        if reliable != nodes and is_above_error_limit(new, *limit):
             # A node has rebooted, or has failed and is not marked as down yet. The edges count the
             # requests that died with it, so count again without its allocations.
-            reports = await self._collect(change, set(reports), rebooted)
+            reports = await self._collect(change, set(reports), rebooted, window_s)
             new, old = self._merge(change.service, reports)
-        if not is_above_error_limit(new, limit_percent):
+        if not is_above_error_limit(new, *limit):
             return None
         if has_outage:
             self.undecided[change.service] = "a dependency was stopped for maintenance"
             return None
-        reason = describe_error_rate_rollback(change.service, new, old, limit_percent)
-        if exceeds_error_limit(new, old, limit_percent):
+        reason = describe_error_rate_rollback(change.service, new, old, limit.percent)
+        # The errors of an unproven version are no excuse, unless its own predecessor had them too.
+        earlier = find_unproven_predecessor(state, self._deploy, change.service)
+        if (earlier and not earlier.excess_errors) or exceeds_error_limit(new, old, limit.percent):
             return DeployFailure(reason=reason, service=change.service)
         self.excess_errors = reason
         return None
@@ -214,7 +247,11 @@ class DeployErrorRateMonitor:
         )
 
     async def _collect(
-        self, change: ServiceChange, nodes: set[str], rebooted: Collection[str] = ()
+        self,
+        change: ServiceChange,
+        nodes: set[str],
+        rebooted: Collection[str] = (),
+        window_s: int = ERROR_WINDOW_S,
     ) -> dict[str, ResponseCountsReport]:
         """Query the nodes for a service's HTTP request and error counts, and return the reports of
         those that respond. New allocations on `rebooted` nodes are left out.
@@ -222,8 +259,8 @@ class DeployErrorRateMonitor:
         state = self._ledger.state
         allocs = [
             alloc
-            for alloc in state.allocations.values()
-            if alloc.service == change.service and alloc.status != "lost"
+            for alloc in find_allocs_of_service(state.allocations, change.service)
+            if alloc.status != "lost"
         ]
         baseline_start_ms = self._switch_ms - ERROR_WINDOW_S * 1000
         query = ResponseCountsQuery(
@@ -245,6 +282,7 @@ class DeployErrorRateMonitor:
                 and not 0 < alloc.ended_ms < baseline_start_ms
             ),
             switch_age_s=max(0, self._ledger.clock.wall_ms() - self._switch_ms) // 1000,
+            window_s=min(window_s, ERROR_WINDOW_S),
             with_visitors=True,
         )
         names = sorted(nodes)

@@ -74,6 +74,7 @@ from reconciler.plan.restore_placement import (
     is_production,
     plan_restored_services,
 )
+from reconciler.plan.revert_preparation import awaits_reverted_containers
 from reconciler.plan.rollout_strategy import old_allocs_kept_for_revert
 from reconciler.plan.serving import select_unhealthy_routing
 from reconciler.plan.stop_first import is_leftover, list_leftover_replicas
@@ -488,6 +489,7 @@ class AllocHealingController(msgspec.Struct):
         for slot, allowed in sorted(vacant, key=lambda vacancy: vacancy[0] in covered):
             if (
                 healing_blocked_reason(state, name, slot)
+                or awaits_reverted_containers(state, name)
                 or is_volume_used_by_rolling_back_deploy(state, spec)
                 or is_volume_restored_for_running_deploy(state, spec)
             ):

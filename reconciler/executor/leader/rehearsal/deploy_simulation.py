@@ -443,6 +443,8 @@ class DeployRehearsalScenario:
                 transitions.append((self.now_s, availability))
 
     def _client_impact(self) -> dict[str, ClientImpact]:
+        deploy = self.simulated_deploy_record
+        keeps_crashing = self.fault.behavior == "falls" and not (deploy and deploy.reverted_by)
         impact = {}
         for name, transitions in self._availability.items():
             spans = [
@@ -461,8 +463,7 @@ class DeployRehearsalScenario:
                 impact[name] = ClientImpact(
                     round(sum(gaps), 2),
                     round(min(MAX_REQUEST_HOLD_S, max(waits, default=0)), 2),
-                    transitions[-1][1] != "well"
-                    or (self.fault.behavior == "falls" and len(gaps) > 1),
+                    transitions[-1][1] != "well" or (keeps_crashing and len(gaps) > 1),
                 )
         return impact
 

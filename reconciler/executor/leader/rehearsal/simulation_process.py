@@ -63,8 +63,8 @@ MAX_NODE_FAILURE_TIMES = 6
 """Each node is failed at up to this many times: in the middle of the deploy's longest waits."""
 OBSERVE_AFTER_NODE_LOSS_S = 30.0
 """An unresponsive node is marked down after 15 s, and its allocations then start elsewhere."""
-OBSERVE_AFTER_CRASH_S = 15.0
-SUGGESTED_WATCH_MS = 60_000
+OBSERVE_AFTER_CRASH_S = 45.0
+"""Long enough for the three crashes that fail a default watch, and for its rollback."""
 
 
 def estimate_container_and_pull_times(
@@ -213,33 +213,7 @@ def run_scenarios(
             if change.service == fault.service
         )
         if fault.behavior == "falls":
-            live_spec = inputs.state.live_spec(fault.service)
-            if change.batch or live_spec is None:
-                return ""  # no watch is possible
-            watched = replace(
-                start,
-                changes=tuple(
-                    replace(
-                        other,
-                        watch_ms=SUGGESTED_WATCH_MS,
-                        watch_without_standby=not (
-                            live_spec.routes
-                            and scenario.ledger.state.specs[change.spec_hash].standby
-                        ),
-                    )
-                    if other is change
-                    else other
-                    for other in start.changes
-                ),
-            )
-            with_watch, _ = play(
-                fault, replace(inputs, wait_for_commands=(*inputs.wait_for_commands[:-1], watched))
-            )
-            return (
-                'add watch = "1m" to the service to roll back automatically'
-                if with_watch.outcome == "taken_back"
-                else ""
-            )
+            return ""
         spec = scenario.ledger.state.specs[change.spec_hash]
         health = spec.health
         if persistent_volumes(spec) and health.deadline_ms > USUAL_DEADLINE_MS:

@@ -49,6 +49,8 @@ service "api" {{
 }}
 """
 
+WATCHED = 'replicas = 3; watch = "1m"; standby = true'
+
 
 async def test_first_deploy_pins_digests_and_places_replicas_and_repeat_changes_nothing(
     harness: AdmissionHarness,
@@ -170,7 +172,7 @@ async def test_restart_takes_the_capacity_of_standbys_and_keeps_the_watch(
     harness: AdmissionHarness,
 ):
     for user in (1, 2):
-        settings = f'replicas = 3\nwatch = "1m"\nuser = "{user}"\nroute "web.example" {{}}'
+        settings = f'{WATCHED}\nuser = "{user}"\nroute "web.example" {{}}'
         await harness.deploy(service_manifest("web", extra=settings).replace("0.1", "1.5"))
     cluster, admitted = (
         harness.cluster,
@@ -187,7 +189,8 @@ async def test_restart_takes_the_capacity_of_standbys_and_keeps_the_watch(
 async def test_watch_is_ended_only_by_a_related_deploy(harness: AdmissionHarness):
     def watched(name: str, user: int, host: str) -> str:
         return service_manifest(
-            name, extra=f'replicas = 3\nwatch = "1m"\nuser = "{user}"\nroute "{host}" {{}}'
+            name,
+            extra=f'{WATCHED}\nuser = "{user}"\nroute "{host}" {{}}',
         )
 
     await harness.deploy(watched("web", 1, "old.example") + watched("api", 1, "api.example"))
@@ -402,7 +405,7 @@ async def test_rollback_to_pruned_revision_lists_available_revisions(harness: Ad
     with pytest.raises(Conflict, match="no revision before 1"):
         await harness.rollback("web", None, DeployTrigger())
     for user in range(6):
-        await harness.deploy(service_manifest("web", extra=f'  user = "{user}"'))
+        await harness.deploy(service_manifest("web", extra=f'  user = "{user}"; watch = false'))
     with pytest.raises(NotFound, match="no revision 1") as caught:
         await harness.rollback("web", 1, DeployTrigger())
     assert caught.value.hint == "available revisions: 3, 4, 5, 6, 7; 7 is live"

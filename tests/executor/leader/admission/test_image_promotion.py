@@ -40,7 +40,7 @@ async def test_waiting_commit_keeps_its_image_while_staging_moves_on(
     add_sources(harness)
     await stage(harness, commit("staging", 1, image), digest(1))
     harness.cluster.submit(c.RecordSourcePoll(name="prod", status="gated", head=f"{1:040x}"))
-    for number in range(2, RETAINED_REVISIONS + 4):
+    for number in range(2, RETAINED_REVISIONS + 5):
         await stage(harness, commit("staging", number, image), digest(number))
     state = harness.cluster.state
     expired = expired_image_digests(state, PRUNE_ALL_TAGS_RETENTION, state.time_ms + 10**10)

@@ -675,7 +675,9 @@ async def test_rollback_that_names_no_release_returns_to_its_commit_and_no_hotfi
 
 
 @pytest.mark.parametrize(
-    ("setting", "kept"), [(WATCHED, "765432"), ("", "76543")], ids=["watched", "unwatched"]
+    ("setting", "kept"),
+    [(WATCHED, "7654321"), ("", "765432"), ("; watch = false", "76543")],
+    ids=["unproven", "watched", "unwatched"],
 )
 async def test_service_keeps_five_good_versions_beside_a_watched_one(
     shop: Shop, setting: str, kept: str
@@ -726,6 +728,7 @@ async def test_trim_keeps_a_skipped_release_only_if_it_has_a_new_version(shop: S
 
 
 async def test_rollback_to_a_release_whose_revision_is_gone_is_refused(shop: Shop):
-    first, *_ = [await shop.release(user) for user in range(1, 9)]
+    # The first release stays, because no later one has passed its watch.
+    _, second, *_ = [await shop.release(user) for user in range(1, 10)]
     with pytest.raises(Conflict, match="the revision of web from that commit is no longer kept"):
-        await shop.roll_back(first)
+        await shop.roll_back(second)

@@ -77,7 +77,7 @@ async def test_rollback_preempts_only_a_commit_in_its_own_way(kind, has_overlap,
         {"state.deploys": state.deploys | {later.id: later}, "state.active_deploy": later.id}
     )
     reverted = release.deploy if has_overlap else replace(release.deploy, id="d-998", changes=())
-    await make_controller(release)._prepare_revert(reverted, (), failure)
+    await make_controller(release)._clear_way_for_revert(reverted)
     assert release.ledger.state.deploys[later.id].outcome == outcome
 
 
@@ -142,6 +142,7 @@ async def test_rollback_waits_for_the_end_of_a_preempted_commit_that_claims_its_
     rival = ServiceChange(service="shop", action="create", spec_hash=spec_hash(WEB))
     release = ReportedRelease(with_later_deploy({"deploy.changes": (rival,)}) | PENDING)
     watch = await start_waiting_watch(release)
+    await release.ledger.wait_until_or_timeout(5, lambda state: state.deploys[LATER].failure)
     assert "preempted" in release.ledger.state.deploys[LATER].failure.reason
     await release.ledger.propose_command(EndRollback(LATER, "rolled_back"))
     await asyncio.wait_for(watch, 1)

@@ -69,8 +69,16 @@ async def test_few_errors_above_the_limit_pass_only_if_every_node_reports(
     release = ReportedRelease(LIMITED)
     edges = Edges(errors, silent_node)
     controller = PostDeployWatchController(release.ledger, release.agents, str, edges.query)
+
+    async def pass_probes():
+        while True:
+            await asyncio.sleep(0.1)
+            for agent in release.agents.all_connections():
+                agent.probes.update(dict.fromkeys(agent.allocs, True))
+            release.agents.wake_report_waiters()
+
     with pytest.raises(TimeoutError):
-        await asyncio.wait_for(controller.run(), 3)
+        await asyncio.wait_for(asyncio.gather(controller.run(), pass_probes()), 3)
     deploy = release.ledger.state.deploys[DEPLOY]
     assert bool(deploy.watch_passed_ms) == passes
     assert bool(deploy.watch_until_ms) != passes

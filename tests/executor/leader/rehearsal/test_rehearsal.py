@@ -158,21 +158,25 @@ async def rehearsal_harness(reader: ParserPool) -> AsyncIterator[RehearsalHarnes
 
 
 @pytest.mark.slow
-async def test_surge_deploy_is_fine_and_suggests_watch(rehearsal_harness: RehearsalHarness) -> None:
+async def test_surge_is_fine_and_crash_is_rolled_back(
+    rehearsal_harness: RehearsalHarness,
+) -> None:
     result = await rehearsal_harness.rehearse(web_manifest(NEW))
     assert result.verdict == "fine"
     assert result.lines[0].endswith("with no downtime")
-    assert result.lines[1:3] == (
-        "if the new web crashes soon after becoming healthy: web is down until an operator "
-        "intervenes",
-        '  add watch = "1m" to the service to roll back automatically',
+    assert result.lines[1].startswith(
+        "if the new web crashes soon after becoming healthy: web is unavailable for "
     )
+    assert not any("watch" in line for line in result.lines)
+    assert [world.outcome for world in result.worlds].count("taken_back") == 1
     assert result.played == result.of == len(result.worlds) >= 15
 
 
 @pytest.mark.slow
 async def test_crash_of_watched_service_has_no_impact(rehearsal_harness: RehearsalHarness) -> None:
-    result = await rehearsal_harness.rehearse(web_manifest(NEW, 'watch = "1m"'), max_scenarios=3)
+    result = await rehearsal_harness.rehearse(
+        web_manifest(NEW, 'watch = "1m"; standby = true'), max_scenarios=3
+    )
     assert (result.verdict, result.lines[1:]) == (
         "fine",
         ("2 of 2 simulated failures have no impact",),
