@@ -19,17 +19,6 @@ SCRIPT_RUNNER_RE = re.compile(r"(?<![\w./-])(npm|npx|pnpm|yarn)(?![\w./-])")
 SIGNAL_GUIDE = "docs/guides/workers.md"
 
 
-def add_watch(block: ManifestOutputBlock, minutes: int = 1) -> None:
-    """Make a routed service roll back automatically, without keeping its old version running."""
-    block.attributes |= {"watch": f"{minutes}m", "watch_errors": 20, "standby": False}
-    period = "minute" if minutes == 1 else f"{minutes} minutes"
-    block.add_comment(f"Roll back if a new version fails within its first {period}.", "watch")
-    block.add_comment("It also fails if over 20 % of its requests do.", "watch_errors")
-    block.add_comment(
-        "Stop the old version at the switch, so that it takes no more jobs.", "standby"
-    )
-
-
 def keeps_schedule_in_file(command: str) -> bool:
     """Return True if a command runs Celery beat, and names no other store for its last runs."""
     return bool(_CELERY_BEAT_RE.search(command)) and not re.search(r"\s(-S|--scheduler)", command)

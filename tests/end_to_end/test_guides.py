@@ -138,7 +138,7 @@ def list_substitutions(cluster: EndToEndCluster, directory: Path) -> dict[str, s
         "postgres:15": f"{cluster.registry}/postgres:15",
         "localhost:4404": f"localhost:{cluster.http_port()}",
         "/var/backups/mill": str(directory / "backups"),
-        'watch = "30s"': 'watch = "1s"',
+        "  build { }\n  port  = 8000\n": '  build { }\n  port  = 8000\n  watch = "1s"\n',
     }
 
 

@@ -219,7 +219,7 @@ PROCESSES = [
         web("a"),
         dockerfile(),
     ),
-    rule("watch =", pip(""), pip("", SQLITE)),
+    rule("watch =", pip("torch"), pip("torch", SQLITE)),
     rule("tls = true", FLASK | {"--tls": ""}, {"--tls": None}),
     rule(
         "`alembic upgrade head` migrates",

@@ -26,7 +26,7 @@ def generate_service(directory: Path, files: dict[str, str]) -> ServiceSpec:
 @pytest.mark.parametrize(
     ("library", "check", "expected"),
     [
-        ("openai", "", ("tcp", 2, 1)),
+        ("openai", "", ("tcp", 2, 0)),
         ("onnxruntime-gpu", "", ("http", 60, 4)),
         ("sentence_transformers>=3", "", ("http", 60, 4)),
         ("torch", "CMD true", ("command", 60, 4)),

@@ -251,18 +251,6 @@ def test_missing_route_is_a_todo_only_if_another_stack_may_have_had_a_proxy(is_e
     assert ("no service has a route" in import_todos(text)) == is_external
 
 
-@pytest.mark.parametrize(
-    ("volumes", "has_watch"),
-    [("[]", True), ("['/var/cache/app']", True), ("['data:/data']", False), ("['up:/up']", False)],
-)
-def test_watch_is_set_only_if_old_containers_can_stand_by(volumes: str, has_watch: bool) -> None:
-    text = stack(
-        f"web: {{image: a, ports: ['80:80'], volumes: {volumes}}}",
-        "worker: {image: b, restart: always, volumes: ['up:/up']}",
-    )
-    assert bool(import_specs(text)["web"].watch_ms) == has_watch
-
-
 def test_todos_neither_repeat_nor_ask_for_certificates_that_are_to_be_removed() -> None:
     mounts = "['./ssl:/etc/nginx/ssl:ro', './a.pem:/a.pem:ro', './site:/site:ro']"
     todos = import_todos(

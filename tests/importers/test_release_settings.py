@@ -95,7 +95,7 @@ def test_procfile_processes_get_their_release_settings(tmp_path: Path) -> None:
     procfile += "periodic: celery worker -Q beat\n"
     output = generate(tmp_path / "a", {"requirements.txt": "", "Procfile": procfile})
     web, *others = read_generated_manifest(tmp_path / "a").services
-    assert (web.watch_ms, web.standby, web.singleton) == (60_000, False, False)
+    assert (web.watch_ms, web.watch_errors, web.singleton) == (0, 0, False)
     assert {spec.name for spec in others if spec.singleton} == {"a-ticks", "a-clock"}
     assert {spec.kill_timeout_ms for spec in others} == {30_000}
     assert "a-clock may get no stop signal" in output
@@ -109,7 +109,7 @@ def test_imported_scheduler_is_a_singleton_unless_routed_or_replicated() -> None
     )
     assert import_service(text, "ticks").singleton
     routed = import_service(text, "scheduler")
-    assert (routed.singleton, routed.watch_ms, routed.standby) == (False, 60_000, False)
+    assert (routed.singleton, routed.watch_ms, routed.watch_errors) == (False, 0, 0)
     assert not import_service(text, "many").singleton
     assert "each replica of this scheduler" in import_todos(text)
 

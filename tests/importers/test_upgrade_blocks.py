@@ -57,7 +57,7 @@ def test_known_image_gets_the_block_and_no_watch(image: str) -> None:
 def test_other_image_keeps_its_watch_and_gets_no_block(source: str) -> None:
     text = stack(f"web: {{{source}, ports: ['80:80']}}")
     web = import_service(text)
-    assert (web.upgrade, web.volumes, web.watch_ms) == (None, (), 60_000)
+    assert (web.upgrade, web.volumes, web.skips_watch) == (None, (), False)
     assert ADVICE not in run_import(text).text
     text = stack(f"web: {{{source}, volumes: ['data:/data']}}")
     assert import_service(text).upgrade is None

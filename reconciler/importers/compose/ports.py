@@ -25,7 +25,6 @@ from reconciler.importers.manifest_writer import (
     scalar_entries,
 )
 from reconciler.importers.private_networks import LOOPBACK, describe_local_address
-from reconciler.importers.release_settings import add_watch
 from reconciler.importers.templates import coolify
 from reconciler.importers.yaml_loader import YamlMapping, YamlScalar, as_mapping
 from reconciler.language.shared_limits_and_parsers import parse_duration_ms
@@ -527,8 +526,6 @@ def _add_routes(
                 route.attributes["port"] = port
             apply_traefik_middlewares(service, route, read_labels(service))
             block.blocks.append(route)
-        if not _stops_before_its_replacement_starts(block):
-            add_watch(block)
     for published_port in others:
         _add_listen_block(service, published_port)
     for inner in block.blocks:
@@ -544,15 +541,6 @@ def _add_routes(
                 "admin page, give it a second `route` with "
                 f"port = {port_text}, and set both public URLs in `env`."
             )
-
-
-def _stops_before_its_replacement_starts(block: ManifestOutputBlock) -> bool:
-    """Return True if a service's updates leave no old container on standby for a `watch`."""
-    volumes = [inner.attributes for inner in block.blocks if inner.kind == "volume"]
-    return block.attributes.get("strategy") == "recreate" or any(
-        not volume.get("ephemeral") and not (volume.get("shared") and volume.get("read_only"))
-        for volume in volumes
-    )
 
 
 def _is_second_web_port(listen: ManifestOutputBlock) -> bool:

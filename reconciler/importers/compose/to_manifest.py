@@ -236,7 +236,7 @@ def _default_for_variable(name: str, manifest_text: str) -> str:
 
 # Tasks, dependencies and health checks.
 
-_SERVICE_ONLY_ATTRIBUTES = ("port", "replicas", "watch", "standby", "stop_timeout")
+_SERVICE_ONLY_ATTRIBUTES = ("port", "replicas", "stop_timeout")
 
 
 def infer_dependencies(services: list[ImportedService]) -> dict[str, set[str]]:

@@ -50,9 +50,6 @@ def add_upgrade_blocks(
         if known is None:
             _advise_upgrade_block(service, _find_databases(service, services, dependencies))
             continue
-        # An automatic rollback would start the old image on migrated data.
-        for name in ("watch", "watch_errors", "standby"):
-            service.block.attributes.pop(name, None)
         upgrade = create_upgrade_block()
         service.block.blocks.append(upgrade)
         if known.is_app:
@@ -70,8 +67,7 @@ def _advise_upgrade_block(app: ImportedService, databases: list[ImportedService]
     if not names or _DATABASE_TOOL_RE.search(app.base) or _POOLER_RE.search(app.base):
         return
     volumes = format_literal(sorted({*names, *_list_data_volumes(app)}))
-    step = "replace the `watch` settings with" if "watch" in app.block.attributes else "add"
-    advice = f"a new image may migrate the data, {step}:\n  upgrade {{ backup = {volumes} }}"
+    advice = f"a new image may migrate the data, add:\n  upgrade {{ backup = {volumes} }}"
     if has_volume and not is_own:
         app.block.add_todo(f"if {advice}")
     elif has_volume or not is_own:

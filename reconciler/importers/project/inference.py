@@ -32,7 +32,15 @@ def allow_slow_probes(health: ManifestOutputBlock) -> None:
     )
 
 
-def compute_watch_minutes(health: ManifestOutputBlock) -> int:
+def add_longer_watch(service: ManifestOutputBlock, health: ManifestOutputBlock) -> None:
+    """Set `watch` if the default minute is too short to notice a release that hangs."""
+    if (minutes := _compute_watch_minutes(health)) > 1:
+        service.attributes["watch"] = f"{minutes}m"
+        comment = f"Roll back if a new version fails within its first {minutes} minutes."
+        service.add_comment(comment, "watch")
+
+
+def _compute_watch_minutes(health: ManifestOutputBlock) -> int:
     """Return a period that outlasts the probes that make a hanging replica unhealthy."""
     defaults = HealthCheckSpec(kind="http")
     values = {name: str(value) for name, value in health.attributes.items()}

@@ -41,8 +41,8 @@ from reconciler.importers.project.directory import (
 )
 from reconciler.importers.project.existing_dockerfile import read_default_command
 from reconciler.importers.project.inference import (
+    add_longer_watch,
     allow_slow_probes,
-    compute_watch_minutes,
     has_inference_library,
 )
 from reconciler.importers.project.languages.ruby import list_seed_todos
@@ -81,7 +81,7 @@ from reconciler.importers.project.storage import (
     plan_storage,
     uses_sqlite,
 )
-from reconciler.importers.release_settings import add_watch, mark_scheduler
+from reconciler.importers.release_settings import mark_scheduler
 from reconciler.language.project_settings import ProjectSettings
 from reconciler.language.spec import ServiceSpec
 
@@ -233,9 +233,9 @@ class _ScaffoldBuilder:
         blocks = [self._create_web_service(processes.pop("web", ""))]
         is_routed = any(block.kind == "route" for block in blocks[0].blocks)
         # A service with a volume is recreated, and so cannot be watched.
-        if is_routed and not storage.mounts:
+        if is_routed and self._runs_model and not storage.mounts:
             health = next(block for block in blocks[0].blocks if block.kind == "health")
-            add_watch(blocks[0], compute_watch_minutes(health) if self._runs_model else 1)
+            add_longer_watch(blocks[0], health)
         start_steps = self._create_start_steps()
         blocks += [self._create_process(*process) for process in processes.items()]
         blocks += [self._create_stopped_process(*process) for process in stopped.items()]

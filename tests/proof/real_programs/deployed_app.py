@@ -43,6 +43,10 @@ class DeployedApp:
         self.mill(*self.program.generator)
         self.edit("Dockerfile", r"(?m)^FROM \S+", f"FROM {self.machines.registry}/{name}:base")
         self.edit("app.mill", r"(?m)^  image +=.*", "  build {}")  # as the import's comment says
+        # The events `watch-crash` and `watch-errors` have one crash, and few client addresses.
+        self.edit(
+            "app.mill", r"(?s)\A.*?\n(?=  route )", '\\g<0>  watch = "1m"; watch_errors = 20\n'
+        )
         for variable, url in urls.items():
             self._set_variable(variable, url)
         self.mill("git", "add", name)
