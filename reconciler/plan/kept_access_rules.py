@@ -230,8 +230,10 @@ def _combine_routes(
         if old.path == path:
             route = with_access_rule(old, rule)
             if (route.auth, route.forward_auth) != (old.auth, old.forward_auth):
-                # A kept login must not lose its HTTPS.
-                route = replace(route, tls=old.tls or new.tls)
+                # A kept login neither loses its HTTPS, nor its explicit `tls = false`.
+                route = replace(
+                    route, tls=old.tls or new.tls, allows_plain_http=new.allows_plain_http
+                )
             del result[old]
             result[route] = earlier[old]
         elif parent and get_access_rule(parent) != rule:

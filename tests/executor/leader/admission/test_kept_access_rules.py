@@ -309,3 +309,13 @@ async def test_protected_source_accepts_a_rollback_that_keeps_a_rule(site: Site,
     for version in (2, 1):
         await site.roll_back(how)
         assert (site.version, site.rules) == (version, {"/": "", "/admin": "admins"})
+
+
+@EVERY_WAY
+@pytest.mark.parametrize("tls", [True, False])
+async def test_kept_login_keeps_its_choice_of_https(site: Site, how: str, tls: bool) -> None:
+    await site.push(web(1, route()))
+    await site.push(web(2, route("/", PASSWORD, f"tls = {str(tls).lower()}")))
+    await site.roll_back(how)
+    (kept,) = site.shop.state.live_spec("web").routes
+    assert (kept.tls, kept.allows_plain_http) == (tls, not tls)
