@@ -600,10 +600,12 @@ class _KamalConverter:
             (self.tagged_image, "mill") if self.has_local_registry else (self.image, "docker")
         )
         build = render_manifest([self._convert_builder()], []).rstrip().replace("\n", "\n  ")
+        condition = ""
+        if not self.has_local_registry:
+            condition = ', and set `pull = "always"`, without which a deploy keeps the old image'
         notes = [
             "Kamal built the image on each deploy. To have the cluster build it, replace "
-            f"`image` with:\n  {build}\nOr build and push it before each deploy, and set "
-            '`pull = "always"`, without which a deploy keeps the old image:\n'
+            f"`image` with:\n  {build}\nOr build and push it before each deploy{condition}:\n"
             f"  docker build -t {name} . && {tool} push {name}"
         ]
         hooks = [

@@ -30,6 +30,7 @@ or a hotfix makes one. A scaling or a single service's rollback is a difference 
 | When are two workloads the same? | the list in `plan.same_version` |
 | How do two versions differ? | `version_differences` |
 | Which image does a workload get, and why? | `image_choice`, with `recorded_digests` |
+| Does a manual deploy take the image that was pushed to a tag? | `pushed_tags` |
 | Which pinned images have a new tag with the old digest? | `retagged_images` |
 | Which images predate a rebuild, and what must it leave? | `image_rebuilds`, `same_code` |
 | Which rebuild has failed since the last successful deploy? | `failed_rebuilds` |

@@ -1,15 +1,15 @@
 """Resolve image tags to digests before a deploy, concurrently and only when needed.
 
 A tag is looked up if its containers' settings are new, or with `pull = "always"`. So redeploys and
-rollbacks need no registry. Manual deploys get a warning if the registry reports that a tag has
-moved.
+rollbacks need no registry. Manual deploys follow the cluster's own tags, and get a warning if
+another registry reports that a tag has moved.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import TYPE_CHECKING
 
@@ -89,13 +89,15 @@ async def resolve_images(
     *,
     is_commit: bool = False,
     kept_digests: Mapping[str, str] = _NO_DIGESTS,
+    following: Container[str] = (),
 ) -> ResolvedImages:
     """Resolve each spec's image, querying registries only if the state has no digest for it.
 
     The digest is "" for an image that must be built first. If a registry is unreachable, the
     running digest or else the last one used for the image is taken, with a warning. Secrets named
     by `registry_auth` must exist. If `unseal` is None, no credentials are sent. `kept_digests`
-    has the workloads that keep an image although their settings may be new.
+    has the workloads that keep an image although their settings may be new, and those in
+    `following` get their tag's image although their settings may be the same.
     """
     digests: dict[str, str] = {}
     queries: dict[str, _DigestQuery] = {}
@@ -104,6 +106,8 @@ async def resolve_images(
         pinned = kept_digests.get(spec.name) or known_image_digest(spec, state, is_commit=is_commit)
         if not pinned and spec.build is None:
             pinned = find_reverted_task_digest(spec, specs, state)
+        if spec.name in following:
+            pinned = ""
         if spec.build is not None:  # with `always`, rebuild: its base images may be newer
             digests[spec.name] = (
                 "" if spec.pull == "always" else reusable_build_digest(spec, state, pinned)
@@ -214,7 +218,10 @@ def _describe_image_update(spec: Workload, state: State, *, is_restart: bool) ->
         return f"{'deploy it' if spec.pull == 'always' else setting} to use the latest"
     owner = state.services[spec.name].owner
     deploy = f"push a commit to source {owner}" if owner in state.sources else "run: mill deploy"
-    return "to use the latest, " + (deploy if spec.pull == "always" else f"{setting}, and {deploy}")
+    has_upgrade = isinstance(spec, ServiceSpec) and spec.upgrade is not None
+    is_pushed = bool(strip_cluster_registry_prefix(spec.image)) and not has_upgrade
+    follows_tag = spec.pull == "always" or (is_pushed and owner not in state.sources)
+    return "to use the latest, " + (deploy if follows_tag else f"{setting}, and {deploy}")
 
 
 async def resolve_current_digests(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from functools import partial
 from typing import NamedTuple
 
@@ -43,6 +43,7 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployTrigger
 from reconciler.plan.declared_secrets import list_builds_with_changed_secrets
 from reconciler.plan.releases.image_choice import ImageChoice, ImageFacts, choose_image
+from reconciler.plan.releases.pushed_tags import PushedTagChoices, choose_pushed_images
 from reconciler.plan.releases.same_code import describe_unpatched
 from reconciler.plan.releases.versions import WorkloadVersion
 
@@ -81,7 +82,17 @@ async def select_images(
     specs = deploy.intent.specs
     state = deploy.state
     origin = manifest.request.origin
-    findings = await _gather_facts(manifest, deploy, dependencies, built_digests, kept_digests)
+    pushed = PushedTagChoices()
+    if origin.kind == "manual":
+        pushed = choose_pushed_images(specs, state, kept_digests)
+    findings = await _gather_facts(
+        manifest,
+        deploy,
+        dependencies,
+        built_digests,
+        {**kept_digests, **pushed.kept},
+        pushed.following,
+    )
     raise_if_problems(findings.tags.problems)
     choices = {name: choose_image(facts) for name, facts in findings.facts.items()}
     warnings = [
@@ -98,8 +109,14 @@ async def select_images(
         lookup = dependencies.resolve
         unseal = dependencies.unseal
         if origin.kind == "manual":
+            decided = {*pushed.following, *pushed.kept}
+            warnings += pushed.warnings
             warnings += await moved_tag_warnings(
-                specs, state, lookup, unseal, kept_digests=kept_digests
+                [spec for spec in specs if spec.name not in decided],
+                state,
+                lookup,
+                unseal,
+                kept_digests=kept_digests,
             )
         reused = [spec for spec in specs if choices[spec.name].reason != "built"]
         warnings += await outdated_image_reuse_warnings(
@@ -127,6 +144,7 @@ async def _gather_facts(
     dependencies: AdmissionDependencies,
     built_digests: Mapping[str, str],
     kept_digests: Mapping[str, str],
+    following: Container[str],
 ) -> _Findings:
     """Look up the images that each workload could get.
 
@@ -145,6 +163,7 @@ async def _gather_facts(
         None if request.is_untrusted else dependencies.unseal,
         is_commit=request.origin.kind == "git",
         kept_digests=kept_digests,
+        following=following,
     )
     # Together, so that a silent registry costs its timeout only once.
     resolved, tags = await asyncio.gather(
