@@ -522,6 +522,8 @@ def _replace_outside_world(cluster: StoryCluster, patch: pytest.MonkeyPatch) -> 
         "reconciler.node.host_warnings.find_missing_optional_features": _find_missing_features_once,
         "reconciler.node.node_server.RaftReplica": cluster.log.open_replica,
         "reconciler.node.node_server.resolve_image_digest": resolve_image_digest,
+        # The wait writes nothing to the log, so a longer one would look like a settled cluster.
+        "reconciler.git.forges.check_poller.RUN_CREATION_S": 0.1,
     }
     for target, replacement in replacements.items():
         patch.setattr(target, replacement)
