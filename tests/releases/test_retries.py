@@ -13,6 +13,7 @@ import pytest
 
 from reconciler.executor.builds.builder import BuildProgress
 from reconciler.fsm.codec import decode_log_entry, encode_state_snapshot
+from reconciler.fsm.commands import StoreSpec
 from tests.releases.forge import WORKER_MANIFEST
 from tests.releases.ordinary_stack import Fault, running_stack
 from tests.releases.retry_world import NODES, STEP_FAILURE, RetryWorld
@@ -47,7 +48,9 @@ def test_failed_build_is_reported_and_then_retried_by_the_next_leader(world: Ret
     (message,) = world.cluster.forge.notifications
     assert NOTICE in message
     commands = [decode_log_entry(entry).command for entry in world.cluster.log.entries]
-    assert max(command.needs for command in commands) <= WAY_BACK_FORMAT
+    # The manifests themselves need a newer format, for `standby` and `watch = false`.
+    others = (command for command in commands if not isinstance(command, StoreSpec))
+    assert max(command.needs for command in others) <= WAY_BACK_FORMAT
 
 
 @pytest.mark.parametrize(

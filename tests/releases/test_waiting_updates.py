@@ -94,9 +94,11 @@ def test_waiting_update_is_aborted_so_that_a_newer_commit_or_manual_deploy_can_r
         else:
             site.stack.edit("v3", "app")
             assert not site.stack.run("mill deploy --yes").code
+        stack = site.stack
+        stack.wait_until(lambda: stack.is_serving("web", "v3") and stack.cluster.is_idle, "v3 runs")
+        assert stack.cluster.loop.time() - started_s < 150
         site.settle()
-        assert f"after waiting for {slow}" in site.stack.run("mill deploys").text
-        assert site.stack.cluster.loop.time() - started_s < 150
+        assert f"after waiting for {slow}" in stack.run("mill deploys").text
         assert (site.list_versions(), site.longest_gap_s) == (["v3", "v3"], 0)
 
 

@@ -86,7 +86,7 @@ PASSIVE_FIELDS = {
     "services": {"allocations"},
     "tasks": {"last"},
     "nodes": {"last_seen", "allocations", "cpu", "memory"},
-    "sources": {"next_poll"},
+    "sources": {"next_poll", "watch", "watch_until"},
     "tokens": {"last_used"},
 }
 """Fields that follow the clock, apply only until a switch, or repeat what the containers show."""
@@ -201,9 +201,19 @@ class World:
             length = len(self.cluster.log.entries)
             self.cluster.wait(1.0)
             assert not self.cluster.loop.errors, self.cluster.loop.errors[0]
-            if length == len(self.cluster.log.entries) and self.cluster.is_idle:
+            is_quiet = length == len(self.cluster.log.entries) and self.cluster.is_idle
+            if is_quiet and not self._awaits_default_watch():
                 return
         raise TimeoutError("the cluster still changes after 300 s")
+
+    def _awaits_default_watch(self) -> bool:
+        """Return True if a gate waits for the minute that follows a deploy to its stage."""
+        state = self.cluster.processes[self.cluster.log.leader].node.ledger.state
+        stages = {source.gates.after for source in state.sources.values() if source.gates}
+        return any(
+            deploy.has_default_watch and deploy.origin.source in stages - {""}
+            for deploy in state.deploys_in_post_deploy_watch()
+        )
 
     def observe(self) -> Observation:
         """Return the containers and task runs as the runtime got them, the routes and the lists."""
