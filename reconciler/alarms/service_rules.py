@@ -25,6 +25,7 @@ from reconciler.language.spec import ServiceSpec
 from reconciler.plan.backups import missing_image_hints, services_awaiting_image_restore
 from reconciler.plan.capacity import find_node_for_replica
 from reconciler.plan.diff import outdated_secret_warnings
+from reconciler.plan.lingering import is_last_resort
 from reconciler.plan.merged_warnings import merge_warnings
 from reconciler.plan.placement import CapacityShortage
 from reconciler.plan.releases.next_step import find_next_step_for_service
@@ -34,6 +35,7 @@ from reconciler.plan.restart_policy import (
     get_start_deadline_ms,
     needs_fresh_root,
 )
+from reconciler.plan.serving import has_healthy_replica
 from reconciler.plan.stop_first import list_leftover_replicas
 from reconciler.plan.upgraded_data_advice import advise_on_service_left_down
 from reconciler.plan.volumes import start_blocked_reason
@@ -276,7 +278,9 @@ def _describe_healing(spec: ServiceSpec, live: list[Allocation]) -> str:
 def _unknown_health_alarm(state: State, name: str, allocs: list[Allocation]) -> Alarm | None:
     """Return the alarm for a service that may still serve, because a node reaches its machine."""
     for alloc in allocs:
-        if alloc.is_unknown and (witnesses := state.nodes[alloc.node].reached_by):
+        is_needed = is_last_resort(state, alloc) and not has_healthy_replica(state, name)
+        node = state.nodes.get(alloc.node)
+        if (alloc.is_unknown or is_needed) and node and (witnesses := node.reached_by):
             return make_alarm(
                 AlarmKind.SERVICE,
                 name,

@@ -24,6 +24,7 @@ from reconciler.net.bypass_connections import (
 from reconciler.net.conntrack import TcpFlow
 from reconciler.net.netns import NodeNetworkLayout
 from reconciler.net.tcp_sockets import list_tcp_connections
+from reconciler.plan.lingering import list_drained_addresses
 from reconciler.util.aligned_timers import time_to_next_tick_s
 from reconciler.util.asyncio_helpers import completes_within
 
@@ -204,6 +205,12 @@ class BypassConnectionTracker:
         if not addresses or self._state is None:
             return set()
         active = {holder.address for holder in self._state.containers_with_addresses()}
+        local_prefix = self._layout.subnet.removesuffix("0/24")
+        active -= {
+            address
+            for address in list_drained_addresses(self._state)
+            if not address.startswith(local_prefix)
+        }
         silent = [
             IPv4Network(network)
             for network, since in self._unreachable_since.items()

@@ -70,12 +70,14 @@ class MonitoredPeer(NamedTuple):
     """Another node: its address to ping, its container network, and whether it is marked down.
 
     `has_unknown`: it is down, but has containers that stay in service while it answers pings.
+    `drained`: the addresses of its containers that have been replaced.
     """
 
     address: str
     network: str
     down: bool = False
     has_unknown: bool = False
+    drained: frozenset[str] = frozenset()
 
 
 class PeerReachabilityMonitor:
@@ -119,6 +121,7 @@ class PeerReachabilityMonitor:
         self._missed_pings: dict[str, int] = {}
         self._unresponsive: frozenset[str] = frozenset()
         self._down: frozenset[str] = frozenset()
+        self._drained: frozenset[str] = frozenset()
         self._reachable: set[str] = set()
 
     @property
@@ -231,6 +234,9 @@ class PeerReachabilityMonitor:
         if down != self._down:
             kills.append((down - self._down, None))
             self._down = down
+        drained = frozenset(address for peer in peers for address in peer.drained)
+        kills.append((drained - self._drained, None))
+        self._drained = drained
         return [(networks, mark) for networks, mark in kills if networks]
 
     def _send_size_probes(self, icmp_socket: socket.socket) -> None:

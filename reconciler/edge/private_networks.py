@@ -9,7 +9,7 @@ from reconciler.edge.routing_table import (
 )
 from reconciler.fsm.state import AllocOrRun, State
 from reconciler.fsm.state_differences import find_changed_and_removed, find_changed_services
-from reconciler.fsm.state_records import ENDED_STATUSES, ServiceChange
+from reconciler.fsm.state_records import ServiceChange
 
 
 class IncrementalPrivateNetworks:
@@ -45,9 +45,9 @@ class IncrementalPrivateNetworks:
                 ("service", name), spec.network if spec else "", service.vip if service else ""
             )
             containers += state.active_allocs_of_service(name)
+        containers += (alloc for alloc in state.lingering_allocs() if alloc.service in services)
         for container in containers:
-            has_ended = container.status in ENDED_STATUSES and not container.is_unknown
-            network = "" if has_ended else network_of_container(state, container)
+            network = "" if container.is_gone else network_of_container(state, container)
             self._move(("container", container.id), network, container.address)
         gone: list[AllocOrRun] = [*removed, *removed_runs]
         for container in gone:

@@ -90,9 +90,12 @@ class ReplacedConnectionCloser:
         return {
             alloc.id: alloc
             for alloc in chain(
-                select_by_status(allocs, {"stopping"}), find_allocs_of_services(allocs, watched)
+                select_by_status(allocs, {"stopping"}),
+                self._state.lingering_allocs(),
+                find_allocs_of_services(allocs, watched),
             )
-            if (alloc.standby or alloc.status == "stopping") and alloc.address.startswith(prefix)
+            if alloc.standby or alloc.status == "stopping" or alloc.linger_phase == "draining"
+            if alloc.address.startswith(prefix)
             if not alloc.standby_for  # it is about to take over
         }
 

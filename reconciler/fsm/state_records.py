@@ -348,6 +348,12 @@ UnhealthyRouting = Literal["", "busy", "last_resort"]
 """
 
 
+LingerPhase = Literal["", "serving", "draining", "drained"]
+"""What a `lost` replica without a volume still does (`plan/lingering.py`). A `drained` one has
+no callers on other nodes, and waits for its agent to stop it.
+"""
+
+
 class Allocation(
     ImmutableRecord,
     frozen=True,
@@ -411,11 +417,17 @@ class Allocation(
     """When it last failed or restarted because an OOM kill had ended its container, or 0."""
     probe_timed_out: bool = ignorable_by_older_nodes(False)
     """Whether `reason` is a health probe that timed out."""
+    linger_phase: LingerPhase = ignorable_by_older_nodes("")
 
     @property
     def is_unknown(self) -> bool:
         """Whether the allocation is `lost` only because its node is down, and is still routed."""
         return bool(self.volume_folders_while_unknown)
+
+    @property
+    def is_gone(self) -> bool:
+        """Whether the allocation has ended, and the network need not serve its container."""
+        return self.status in ENDED_STATUSES and not (self.is_unknown or self.linger_phase)
 
     @property
     def is_busy(self) -> bool:
@@ -645,6 +657,11 @@ class TaskRun(ImmutableRecord, frozen=True, kw_only=True):
     piped: bool = added_in_format(5, False)
     last_known_status: AllocStatus | None = added_in_format(12, None)
     was_unknown: bool = added_in_format(12, False)
+
+    @property
+    def is_gone(self) -> bool:
+        """Whether the run has ended, and the network need not serve its container."""
+        return self.status in ENDED_STATUSES and not self.is_unknown
 
     @property
     def is_unknown(self) -> bool:

@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import closing, suppress
 from functools import partial
+from itertools import chain
 from pathlib import Path
 
 import structlog
@@ -38,6 +39,7 @@ from reconciler.net.network_policy import ensure_network_policy
 from reconciler.net.wireguard import TUNNEL_PORTS, VXLAN_PORT, WireGuardKeys, remove_vxlan
 from reconciler.node.link_monitor import LinkMonitor
 from reconciler.pki.tunnel_keys import TunnelKeyStore
+from reconciler.plan.lingering import list_drained_addresses
 from reconciler.util.aligned_timers import sleep_until_next_tick
 from reconciler.util.asyncio_helpers import wait_for_first_completed
 from reconciler.util.processes import wait_for_exit
@@ -187,17 +189,20 @@ async def watch_peer_reachability(
 
     def peers() -> tuple[MonitoredPeer, ...]:
         nonlocal cached
-        nodes = ledger.state.nodes
-        if cached[0] is not nodes:  # containers become unknown only as their node goes down
-            unknown = {container.node for container in ledger.state.unknown_containers()}
+        state = ledger.state
+        nodes = state.nodes
+        if cached[0] is not state:
+            lost = chain(state.unknown_containers(), state.lingering_allocs())
+            unknown = {container.node for container in lost}
             cached = (
-                nodes,
+                state,
                 tuple(
                     MonitoredPeer(
                         addresses.overlay_address(node.number),
                         addresses.node_subnet(node.number),
                         node.status == "down",
                         node.name in unknown,
+                        list_drained_addresses(state, node.name),
                     )
                     for node in nodes.values()
                     if node.number != layout.number

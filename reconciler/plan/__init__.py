@@ -19,7 +19,7 @@ sources and their commits, and `cluster_file` compares the cluster's own setting
 | In which order are replicas replaced? | `rollout_strategy`, `stop_first`, `worker_order` |
 | What waits for what? | `dependency_order`, `migrations_and_dumps` |
 | How long may a start or a stop take? | `first_starts`, `alloc_stops` |
-| Does a replica serve, and how is it probed? | `serving`, `probe_hosts` |
+| Does a replica serve, and how is it probed? | `serving`, `probe_hosts`, `lingering` |
 | When is a replica restarted? | `restart_policy` |
 | Why has a workload failed? | `needed_services`, `missing_containers`, `failing_worker_advice` |
 | Does a service fail requests? | `http_error_episodes`, `service_traffic` |

@@ -49,6 +49,7 @@ IGNORED_FACTS = (
     "kept_tasks",
     "task_specs",
     "unhealthy_routing",
+    "linger_phase",
     "unhealthy_at_start",
     "replaced_versions",
     "upgrades",

@@ -167,13 +167,15 @@ class ClusterInvariants:
         by_address = {
             (alloc.address, alloc.port): alloc
             for alloc in state.allocations.values()
-            if alloc.status not in ENDED_STATUSES or alloc.is_unknown
+            if not alloc.is_gone
         }
         for service, ip, port in serving_endpoints(build_edge_routing_table(state)):
             alloc = by_address[ip, port]
             first = not state.services[service].live
             if alloc.is_unknown:
                 self._check_serves_current_data(state, alloc)
+            elif alloc.linger_phase and alloc.service == service:
+                _check_is_only_last_resort(state, alloc)
             elif not (alloc.live or alloc.is_routed_early or first) or alloc.service != service:
                 raise InvariantViolationError(
                     f"{service} is routed to {alloc.id}, which is not live"
@@ -594,3 +596,10 @@ def _has_deploy_flag(state: State, deploy: str, flag: str) -> bool:
 def _new_events(before: State, after: State) -> list[Event]:
     last = before.events[-1][-1].index if before.events else 0
     return list(after.events_after(last))
+
+
+def _check_is_only_last_resort(state: State, alloc: Allocation) -> None:
+    others = state.active_allocs_of_service(alloc.service)
+    has_healthy = any(other.live and other.status == "healthy" for other in others)
+    if has_healthy or alloc.revision != state.services[alloc.service].live:
+        raise InvariantViolationError(f"{alloc.service} is routed to {alloc.id}, which is replaced")

@@ -14,6 +14,7 @@ from reconciler.api.types.rows import AllocationRow, ReplicaCounts, ServiceRow
 from reconciler.fsm.allocation_index import find_allocs_of_service
 from reconciler.fsm.state import State, sort_allocations_by_id
 from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, MaintenanceMode, Service
+from reconciler.plan.lingering import is_last_resort
 from reconciler.plan.releases.running import find_release_of_revision
 from reconciler.plan.resource_reservations import guaranteed_cpu_milli_of
 from reconciler.util.containment import map_contained
@@ -107,7 +108,7 @@ def build_allocation_row(
         restarts=alloc.restarts + alloc.local_restarts,
         revision=alloc.revision,
         paused=unhealthy_reason == PAUSED_REASON or UNSET,
-        unknown=alloc.is_unknown or UNSET,
+        unknown=alloc.is_unknown or is_last_resort(state, alloc) or UNSET,
         reason=_describe_standby(alloc) if alloc.standby else unhealthy_reason or alloc.reason,
     )
     if alloc.stop_verdict is None:

@@ -235,7 +235,7 @@ class AllocHealingController(msgspec.Struct):
                 if node.status != "down" and unresponsive_s > timeout_s:
                     reason = version_fault or f"no heartbeat for {unresponsive_s:.0f} s"
                     await self.ledger.propose_command(
-                        build_down_command(self.agents, node.name, reason)
+                        build_down_command(self.ledger.state, self.agents, node.name, reason)
                     )
                     self.agents.wake_report_waiters()  # stop waiting for reports from this node
                 elif node.status == "down" and agent.connected and unresponsive_s < timeout_s:

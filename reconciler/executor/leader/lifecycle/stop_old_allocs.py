@@ -2,12 +2,13 @@
 
 Retirement is level-triggered: the state says which allocations are `stopping`, and the agents
 report which containers exist. Containers that the state does not know, or records as finished, are
-removed too.
+removed too. A lost replica that still runs drains in the same way, once it is not needed.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from itertools import filterfalse, starmap
 
 import msgspec
@@ -18,6 +19,11 @@ from reconciler.executor.leader.container_start_request import RUN_STOP_TIMEOUT_
 from reconciler.executor.leader.deploy_warnings import add_lasting_warning
 from reconciler.executor.leader.lifecycle.container_fault_events import record_container_incident
 from reconciler.executor.leader.lifecycle.control_loop_pacing import delay_between_loop_iterations_s
+from reconciler.executor.leader.lifecycle.linger_phases import (
+    build_phase_command,
+    find_returned_agent,
+    list_phase_changes,
+)
 from reconciler.executor.leader.nodes.lag_monitor import STALE_INGRESS_S
 from reconciler.executor.leader.volumes.rescue_advice import warn_deploy_of_rescues
 from reconciler.executor.rpc.messages import StopRequest
@@ -65,12 +71,14 @@ class _Drain(msgspec.Struct):
     """The time that a stopping container gets to finish its in-flight requests.
 
     `index` is the Raft log index at which the container was removed from the routes.
+    `is_node_down`: the drain does not wait for the edge of the container's own node.
     """
 
     index: int
     started_at: float
     timeout_s: float
     deadline: float
+    is_node_down: bool = False
 
     def restart_timeout(self, now: float) -> None:
         """Move the deadline to `timeout_s` from now.
@@ -104,14 +112,17 @@ class OldAllocShutdownController(msgspec.Struct):
         """Run one pass over the stopping allocations, and return the seconds until the
         next pass.
         """
+        with contain("section", "lost replicas"):
+            await self._propose_phases(list_phase_changes(self.ledger.state, self.agents))
         state = self.ledger.state
         stopping: list[AllocOrRun] = [
+            *(alloc for alloc in state.lingering_allocs() if alloc.linger_phase == "draining"),
             *select_by_status(state.allocations, {"stopping"}),
             *select_by_status(state.runs, {"stopping"}),
         ]
         now = self.ledger.clock.monotonic()
         self._drains = {
-            holder.id: self._drains.get(holder.id) or _start_drain(state, holder, now)
+            holder.id: self._continue_drain(state, holder) or _start_drain(state, holder, now)
             for holder in stopping
         }
         if stopping:
@@ -124,6 +135,19 @@ class OldAllocShutdownController(msgspec.Struct):
         )
         self._sent_stops = {k: v for k, v in self._sent_stops.items() if k in tracked}
         return 0.1 if stopping else 1.0
+
+    def _continue_drain(self, state: State, holder: AllocOrRun) -> _Drain | None:
+        """Return a container's drain, or None if it has none or its node has returned since."""
+        drain = self._drains.get(holder.id)
+        has_returned = drain and drain.is_node_down and not _is_node_down(state, holder.node)
+        return None if has_returned else drain
+
+    async def _propose_phases(self, commands: list[c.SetAllocStatus]) -> None:
+        async def propose(command: c.SetAllocStatus) -> None:
+            with contextlib.suppress(ProposalRejectedError):  # its record has been pruned
+                await self.ledger.propose_command(command)
+
+        await asyncio.gather(*map(propose, commands[:MAX_CONCURRENT_PROPOSALS]))
 
     async def _retire(self, stopping: list[AllocOrRun]) -> None:
         """Stop the containers whose requests have finished, and record those that are gone.
@@ -143,10 +167,13 @@ class OldAllocShutdownController(msgspec.Struct):
         busy_addresses = set[str]().union(*(agent.heartbeat.busy for agent in edges))
         still_needed = select_services_that_stop_later(state, stopping)
         removed: list[tuple[AllocOrRun, AgentConnection]] = []
+        drained: list[c.SetAllocStatus] = []
         for holder in stopping:
             with contain("allocation", holder.id):
                 drain = self._drains[holder.id]
-                was_routed = isinstance(holder, Allocation) and holder.routed
+                is_lost = holder.status == "lost"
+                was_routed = is_lost or (isinstance(holder, Allocation) and holder.routed)
+                is_idle = served_index >= drain.index and holder.address not in busy_addresses
                 if self._is_stop_urgent(state, holder.service):
                     drain.deadline = drain.started_at + drain.timeout_s
                 elif (
@@ -155,16 +182,20 @@ class OldAllocShutdownController(msgspec.Struct):
                     and _has_serving_replica(state, holder.service)
                 ):
                     drain.restart_timeout(now)
-                agent = self.agents.get_if_connected(holder.node)
+                agent = find_returned_agent(state, self.agents, holder.node)
                 if agent is None:
+                    if (
+                        isinstance(holder, Allocation)
+                        and is_lost
+                        and (is_idle or now >= drain.deadline)
+                    ):
+                        drained.append(build_phase_command(holder, "drained"))
                     continue  # an unreachable node becomes `down`, and its allocations `lost`
                 if holder.id in agent.removed_allocs:
                     removed.append((holder, agent))
                 elif holder.service in still_needed and now < drain.deadline + MAX_STOP_WAIT_S:
                     continue
-                elif not was_routed or (
-                    served_index >= drain.index and holder.address not in busy_addresses
-                ):
+                elif not was_routed or is_idle:
                     self._send_stop(holder.id, agent)
                 elif now >= drain.deadline:
                     if holder.id not in self._sent_stops:
@@ -175,6 +206,7 @@ class OldAllocShutdownController(msgspec.Struct):
                             busy=[e.node for e in edges if holder.address in e.heartbeat.busy],
                         )
                     self._send_stop(holder.id, agent)
+        await self._propose_phases(drained)
         for holder, agent in removed:  # first, because a deploy ends with its last stop
             with contain("killed allocation", holder.id):
                 await self._warn_deploy_of_kill(holder, agent)
@@ -239,6 +271,9 @@ class OldAllocShutdownController(msgspec.Struct):
 
     async def _mark_stopped(self, alloc: AllocOrRun, verdict: StopVerdict | None) -> None:
         self._sent_stops.pop(alloc.id, None)
+        if isinstance(alloc, Allocation) and alloc.linger_phase:
+            await self._propose_phases([build_phase_command(alloc, "")])
+            return
         try:
             await self.ledger.propose_command(
                 c.SetAllocStatus(
@@ -258,10 +293,9 @@ class OldAllocShutdownController(msgspec.Struct):
         expected = find_active_alloc_ids_on_node(state.allocations, agent.node)
         for alloc_id in filterfalse(expected.__contains__, agent.allocs):
             alloc = state.find_alloc_or_run(alloc_id)
-            if alloc is not None and alloc.is_unknown and alloc.node == agent.node:
-                continue  # it is adopted or given up once its node is ready
-            if alloc is None or alloc.status in ENDED_STATUSES or alloc.node != agent.node:
-                self._send_stop(alloc_id, agent)
+            if alloc is not None and not alloc.is_gone and alloc.node == agent.node:
+                continue  # if it is lost, it is adopted, given up or drained
+            self._send_stop(alloc_id, agent)
 
 
 def _requested_stop_timeout_ms(state: State, alloc_id: str) -> int:
@@ -277,7 +311,11 @@ def _requested_stop_timeout_ms(state: State, alloc_id: str) -> int:
 
 def _start_drain(state: State, holder: AllocOrRun, now: float) -> _Drain:
     timeout_s = _drain_timeout_ms(state, holder) / 1000
-    return _Drain(state.index, now, timeout_s, deadline=now + timeout_s)
+    return _Drain(state.index, now, timeout_s, now + timeout_s, _is_node_down(state, holder.node))
+
+
+def _is_node_down(state: State, name: str) -> bool:
+    return name in state.nodes and state.nodes[name].status == "down"
 
 
 def _drain_timeout_ms(state: State, holder: AllocOrRun) -> int:
