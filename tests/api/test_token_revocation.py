@@ -111,6 +111,31 @@ async def test_client_reports_token_revocation_that_closed_its_stream(
     assert rejected.value.status == 401
 
 
+async def test_client_says_that_a_deploy_continues_after_its_token_has_expired(
+    two_nodes: ApiTestCluster,
+) -> None:
+    token = await create_token(two_nodes, expires="1h")
+    response = await two_nodes.client().post(
+        "/v1/deploy?detach=true", content="service api", headers={"content-type": "text/plain"}
+    )
+    deploy = response.json()["id"]
+    async with (
+        asyncio.timeout(WAIT_TIMEOUT_S),
+        Client([two_nodes.nodes[1].url], token["token"]) as client,
+    ):
+        events = client.follow_deploy(deploy, 0)
+        await anext(events)
+        two_nodes.clock.advance(3_600)
+        with pytest.raises(
+            RequestRejectedError, match="expired, but the deploy continues"
+        ) as error:
+            async for _ in events:
+                pass
+    assert error.value.status == 401
+    assert f"mill deploy-show {deploy}" in error.value.hint
+    assert two_nodes.nodes[0].state.deploys[deploy].outcome == "running"
+
+
 async def test_follower_keeps_a_session_only_if_it_learns_of_the_token_in_time(
     two_nodes: ApiTestCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
