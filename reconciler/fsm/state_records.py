@@ -431,7 +431,7 @@ class Allocation(
 
     @property
     def is_busy(self) -> bool:
-        """Whether the replica is unhealthy only because it responds late."""
+        """Whether the replica is unhealthy, but responds late or is needed for the load."""
         return self.unhealthy_routing == "busy" and self.status == "running" and self.live
 
     @property

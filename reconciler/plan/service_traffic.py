@@ -58,6 +58,11 @@ class ServiceTraffic(NamedTuple):
         newest_ms = max(since_ms, self.samples[-1].at_ms) if self.samples else since_ms
         return any(item.requests > item.errors for item in self.samples if item.at_ms >= newest_ms)
 
+    def find_last_success_ms(self, alloc: str) -> int:
+        """Return the time of the newest poll in which a replica had served a request, or 0."""
+        samples = (item for item in reversed(self.samples) if item.alloc == alloc)
+        return next((item.at_ms for item in samples if item.requests > item.errors), 0)
+
     def has_replica_only_failed(self, alloc: str, since_ms: int) -> bool:
         """Return True if a replica has failed many requests after `since_ms`, and served none."""
         recent = [item for item in self.samples if item.alloc == alloc and item.at_ms >= since_ms]

@@ -41,6 +41,8 @@ def test_busy_replicas_keep_their_share_and_broken_ones_lose_it(tmp_path: Path) 
         for _ in range(UNHEALTHY_S):
             site.wait(1)
             assert busy in site.list_routed()
+        assert site.list_routed() == [healthy, busy, frozen]
+        site.wait(UNHEALTHY_S)  # the frozen one completes no request
         assert site.list_routed() == [healthy, busy]
         index = site.state.index
         site.behaviours[busy] = Behaviour(probe_delay_s=25)
@@ -65,6 +67,28 @@ def test_stuck_replica_leaves_the_route_although_it_serves_static_files(tmp_path
         for _ in range(30):
             assert site.list_routed() == [healthy]
             site.wait(2)
+
+
+def test_replica_whose_probes_hang_gets_its_traffic_back_while_it_completes_requests(
+    tmp_path: Path,
+) -> None:
+    with running_site(tmp_path, "replicas = 2") as site:
+        sibling, hanging = site.list_routed()
+        site.behaviours[hanging] = FROZEN._replace(page=200)
+        site.wait(UNHEALTHY_S)
+        assert site.list_routed() == [sibling]
+        site.behaviours[sibling] = BUSY
+        site.stack.wait_until(lambda: hanging in site.list_routed(), "it gets its traffic back")
+        assert site.state.allocations[sibling].status == "healthy"
+        del site.behaviours[sibling]
+        site.wait(40)
+        site.stack.cluster.loop.run(site.stack.cluster.kill_leader(0))
+        for _ in range(30):
+            site.wait(2)
+            assert site.list_routed() == [sibling, hanging]
+        site.behaviours[hanging] = FROZEN
+        site.wait(55)
+        assert site.list_routed() == [sibling]
 
 
 def test_replicas_that_all_starve_their_probes_keep_their_traffic(tmp_path: Path) -> None:

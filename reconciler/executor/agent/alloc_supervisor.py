@@ -906,11 +906,8 @@ class AllocRunner(msgspec.Struct):
                 self._report_responses(late)
 
     def _report_responses(self, late: LateProbeTracker) -> None:
-        """Report a change in how a container that is not healthy responds to its probes."""
-        if (
-            not self.report.healthy
-            and (report := _with_responses(self.report, late)) != self.report
-        ):
+        """Report a change in how a container responds to its probes."""
+        if (report := _with_responses(self.report, late)) != self.report:
             self._publish_report(report)
 
     async def probe_now(self) -> bool | None:
@@ -974,7 +971,7 @@ class AllocRunner(msgspec.Struct):
             has_failed_probe=tracker.failures > 0,
             cannot_run_startup=tracker.cannot_run_startup,
         )
-        self._publish_report(report if is_healthy else _with_responses(report, late))
+        self._publish_report(_with_responses(report, late))
 
     async def _stop(self, grace_s: float) -> None:
         if self.sync_stop_mark is not None:
@@ -1007,6 +1004,8 @@ class AllocRunner(msgspec.Struct):
 
 
 def _with_responses(report: AllocReport, late: LateProbeTracker) -> AllocReport:
+    if report.healthy:
+        return msgspec.structs.replace(report, has_passed_late=late.is_busy)
     return msgspec.structs.replace(report, responds=late.responds, is_busy=late.is_busy)
 
 

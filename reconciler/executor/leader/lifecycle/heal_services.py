@@ -33,6 +33,7 @@ from reconciler.executor.leader.lifecycle.container_fault_events import (
 from reconciler.executor.leader.lifecycle.control_loop_pacing import delay_between_loop_iterations_s
 from reconciler.executor.leader.lifecycle.healing_worklist import HealingWorklist
 from reconciler.executor.leader.lifecycle.leftover_replicas import find_leftover_in_the_way
+from reconciler.executor.leader.lifecycle.needed_replicas import NeededReplicaTracker
 from reconciler.executor.leader.lifecycle.replica_eviction import ReplicaEvictor
 from reconciler.executor.leader.nodes.status_commands import (
     build_down_command,
@@ -137,6 +138,7 @@ class AllocHealingController(msgspec.Struct):
         default_factory=ResourceLimitEventRecorder
     )
     _evictor: ReplicaEvictor = msgspec.field(default_factory=ReplicaEvictor)
+    _needed: NeededReplicaTracker = msgspec.field(default_factory=NeededReplicaTracker)
     _fault_since: dict[str, float] = msgspec.field(default_factory=dict)
     _nodes_checked_at: float = float("inf")
     _last_pass: tuple[State, int] | None = None
@@ -211,6 +213,7 @@ class AllocHealingController(msgspec.Struct):
             k: v for k, v in self._restart_baseline.items() if k in allocs and allocs[k].live
         }
         self._evictor.prune(self.ledger.state)
+        self._needed.prune(self.ledger.state)
         self._limit_recorder.prune(lambda alloc: alloc in allocs and allocs[alloc].live)
 
     # -- nodes -----------------------------------------------------------------------------
@@ -302,6 +305,9 @@ class AllocHealingController(msgspec.Struct):
             None if current == "unheard" else report,
             has_served=has_served_since_start(alloc),
         )
+        now_ms = self.ledger.clock.wall_ms()
+        if self._needed.is_needed(self.ledger.state, self.agents, alloc, report, now_ms):
+            routing = "busy"
         if alloc.status == "running" and current != "well" and routing != alloc.unhealthy_routing:
             await self._set_status(alloc, "running", routing=routing)
             self.agents.wake_report_waiters()
