@@ -32,6 +32,7 @@ from reconciler.plan.releases.next_step import find_next_step_for_service
 from reconciler.plan.restart_policy import (
     FRESH_ROOT_AFTER_STARTS,
     HANG_TIMEOUT_S,
+    REPEATED_RESTART_WAIT_S,
     get_start_deadline_ms,
     needs_fresh_root,
 )
@@ -265,6 +266,11 @@ def _describe_healing(spec: ServiceSpec, live: list[Allocation]) -> str:
         clauses.append(
             f"it was given {get_start_deadline_ms(spec, worst) / 1000:g} s to start; raise its "
             "health `deadline` if it needs that"
+        )
+    elif any(alloc.unhealthy_routing == "last_resort" for alloc in unhealthy):
+        clauses.append(
+            "a restart has not helped, so while it responds, the next one waits "
+            f"{REPEATED_RESTART_WAIT_S / 60:g} minutes"
         )
     elif unhealthy:
         clauses.append(

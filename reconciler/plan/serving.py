@@ -92,6 +92,11 @@ def gets_traffic_while_unhealthy(state: State, alloc: Allocation) -> bool:
 # -- healing: should it get traffic? ---------------------------------------------------------------
 
 
+def was_restarted_for_probes(alloc: Allocation, report: ProbeReport) -> bool:
+    """Return True if a replica was once healthy, and failed probes caused its last restart."""
+    return bool(alloc.healthy_ms) and is_probe_failure(report.local_restart_reason or alloc.reason)
+
+
 def select_unhealthy_routing(
     state: State, alloc: Allocation, report: ProbeReport | None, *, has_served: bool
 ) -> UnhealthyRouting:
@@ -104,8 +109,7 @@ def select_unhealthy_routing(
         # Completed requests prove nothing: a stuck replica still serves static files.
         return "busy" if report.is_busy else ""
     spec = state.live_spec(alloc.service)
-    restart_reason = report.local_restart_reason or alloc.reason
-    if not (spec and spec.routes and alloc.healthy_ms and is_probe_failure(restart_reason)):
+    if not (spec and spec.routes and was_restarted_for_probes(alloc, report)):
         return ""
     return "last_resort" if report.responds or alloc.unhealthy_routing == "last_resort" else ""
 

@@ -45,6 +45,7 @@ class Site:
         self.behaviours: dict[str, Behaviour] = {}
         self.rate = 3
         self.addresses = 7
+        self.probes: Counter[str] = Counter()
         self.statuses: Counter[int] = Counter()
 
     @property
@@ -133,6 +134,7 @@ def running_site(
         return msgspec.structs.replace(target, make_socket=make_socket)
 
     async def receive(_loop, sock, _size) -> bytes:
+        site.probes[sock.alloc] += 1
         behaviour = site.find_behaviour(sock.alloc)
         await asyncio.sleep(min(behaviour.probe_delay_s, 10_000))
         return b"HTTP/1.1 %d Status\r\ncontent-length: 0\r\n\r\n" % behaviour.probe

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.plan.restart_policy import HANG_TIMEOUT_S
+from reconciler.plan.restart_policy import HANG_TIMEOUT_S, REPEATED_RESTART_WAIT_S
 from tests.releases.incident_site import (
     ALL_FAILS,
     BUSY,
@@ -89,6 +89,29 @@ def test_replica_whose_probes_hang_gets_its_traffic_back_while_it_completes_requ
         site.behaviours[hanging] = FROZEN
         site.wait(55)
         assert site.list_routed() == [sibling]
+
+
+def test_replica_gets_no_second_probe_for_45_s_while_one_is_unanswered(tmp_path: Path) -> None:
+    with running_site(tmp_path, "replicas = 2") as site:
+        healthy, locked = site.list_routed()
+        site.probes.clear()
+        site.behaviours[locked] = FROZEN
+        site.wait(UNHEALTHY_S)
+        assert site.probes[locked] == 1
+        assert site.list_routed() == [healthy]
+        site.behaviours.clear()  # the first probe is never answered
+        site.wait(UNHEALTHY_S)
+        assert site.list_routed() == [healthy, locked]
+
+
+def test_replica_with_a_long_queue_keeps_its_share_between_its_probes(tmp_path: Path) -> None:
+    with running_site(tmp_path, "replicas = 2", health='interval = "2s"; timeout = "1s"') as site:
+        allocs = site.list_routed()
+        site.behaviours[allocs[0]] = Behaviour(probe_delay_s=60)
+        site.wait(70)
+        for _ in range(60):
+            site.wait(2)
+            assert site.list_routed() == allocs
 
 
 def test_replicas_that_all_starve_their_probes_keep_their_traffic(tmp_path: Path) -> None:
@@ -203,7 +226,7 @@ def test_restarted_replica_is_the_last_resort_but_not_healthy(tmp_path: Path) ->
     with running_site(tmp_path) as site:
         (alloc,) = site.list_routed()
         site.behaviours["*"] = HEALTH_PATH_FAILS
-        statuses = site.wait(UNHEALTHY_S + 2 * HANG_TIMEOUT_S - 30)
+        statuses = site.wait(UNHEALTHY_S + HANG_TIMEOUT_S + REPEATED_RESTART_WAIT_S - 30)
         assert site.count_starts() == 2
         assert statuses[503] <= 4 * site.rate, "only the start itself may fail requests"
         assert site.state.allocations[alloc].status == "running"

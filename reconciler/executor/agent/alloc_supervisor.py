@@ -890,6 +890,7 @@ class AllocRunner(msgspec.Struct):
                 or tracker.cannot_run_startup != self.report.cannot_run_startup
             ):
                 if tracker.healthy:
+                    late.has_been_healthy = True
                     # An adopted container was healthy by its deadline, or it would be gone.
                     target.on_healthy(max(0, since_ms - probe.deadline_ms) / 1000)
                 detail = result.detail

@@ -1,7 +1,7 @@
 """Tell a busy container from a frozen one, by waiting for its HTTP probes beyond their timeout.
 
 A probe waits in the same queue as the clients' requests. Several probes stay open at once, so their
-responses arrive about one interval apart, however long that queue is.
+responses keep arriving, however long that queue is. Each may block one of the program's threads.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable, Coroutine
+from functools import partial
 
 from reconciler.executor.agent.health_probes import ProbeResult
 from reconciler.executor.rpc.messages import ProbeConfig
@@ -17,6 +18,8 @@ MAX_WAIT_S = 150.0
 """No client waits for a longer queue."""
 MIN_SPACING_S = 5.0
 """The least time between two probes that stay open. It limits them to about 30 per container."""
+UNANSWERED_PAUSE_S = 45.0
+"""A container that has been healthy gets no second probe for this long while one is unanswered."""
 RECENT_PROBES, MIN_RECENT_S = 4, 20.0
 """A late response counts for this many probes. They arrive further apart while a queue grows."""
 
@@ -37,13 +40,16 @@ class LateProbeTracker:
         self._recent_s = max(MIN_RECENT_S, RECENT_PROBES * period_s)
         self._open_since: dict[asyncio.Task[ProbeResult], float] = {}
         self._has_timely_response = False
-        self._late_response_at = -math.inf
+        self._responds_until = -math.inf
         self._has_passed_late = False
+        self._newest: asyncio.Task[ProbeResult] | None = None
+        self._sent_at = -math.inf
+        self.has_been_healthy = False
 
     @property
     def responds(self) -> bool:
         """Whether the last probe got a response in time, or a recent one got a late response."""
-        return self._has_timely_response or self._now() - self._late_response_at < self._recent_s
+        return self._has_timely_response or self._now() < self._responds_until
 
     @property
     def is_busy(self) -> bool:
@@ -51,8 +57,17 @@ class LateProbeTracker:
         return self._has_passed_late and self.responds
 
     async def run(self, probing: Coroutine[None, None, ProbeResult]) -> ProbeResult:
-        """Return the result of a probe. If the caller cancels this wait, the probe continues."""
-        task = asyncio.create_task(probing)
+        """Return the result of a probe. If the caller cancels this wait, the probe continues.
+
+        If no probe may be sent, this waits until the caller's timeout, which counts as a failure.
+        """
+        is_unanswered = self._newest in self._open_since
+        is_recent = self._now() - self._sent_at < UNANSWERED_PAUSE_S
+        if self.has_been_healthy and is_unanswered and is_recent:
+            probing.close()
+            await asyncio.Event().wait()
+        task = self._newest = asyncio.create_task(probing)
+        self._sent_at = self._now()
         try:
             await asyncio.wait((task,))
         except asyncio.CancelledError:
@@ -72,11 +87,11 @@ class LateProbeTracker:
         while self._open_since:
             self._open_since.popitem()[0].cancel()
         self._has_timely_response = self._has_passed_late = False
-        self._late_response_at = -math.inf
+        self._responds_until = -math.inf
 
     def _keep_open(self, task: asyncio.Task[ProbeResult]) -> None:
         now = self._now()
-        task.add_done_callback(self._record_late_result)
+        task.add_done_callback(partial(self._record_late_result, self._sent_at))
         for other, since in self._open_since.items():
             if now - since > MAX_WAIT_S:
                 other.cancel()
@@ -85,11 +100,13 @@ class LateProbeTracker:
         else:
             self._open_since[task] = now
 
-    def _record_late_result(self, task: asyncio.Task[ProbeResult]) -> None:
+    def _record_late_result(self, sent_at: float, task: asyncio.Task[ProbeResult]) -> None:
         was_open = self._open_since.pop(task, None) is not None
         if task.cancelled() or task.exception() or not was_open:
             return
         if task.result().has_response:
-            self._late_response_at = self._now()
+            # The next probe was held back for as long as this one took.
+            pause_s = min(self._now() - sent_at, UNANSWERED_PAUSE_S) if self.has_been_healthy else 0
+            self._responds_until = self._now() + self._recent_s + pause_s
             self._has_passed_late = task.result().passed
             self._on_late_response()

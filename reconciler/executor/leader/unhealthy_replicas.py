@@ -12,8 +12,12 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Allocation
 from reconciler.language.spec import ServiceSpec
 from reconciler.plan.dependency_order import is_meant_to_run
-from reconciler.plan.restart_policy import HANG_TIMEOUT_S
-from reconciler.plan.serving import has_healthy_replica, select_unhealthy_routing
+from reconciler.plan.restart_policy import HANG_TIMEOUT_S, REPEATED_RESTART_WAIT_S
+from reconciler.plan.serving import (
+    has_healthy_replica,
+    select_unhealthy_routing,
+    was_restarted_for_probes,
+)
 from reconciler.plan.worker_failures import list_replicas
 
 RECONNECT_MS = 10_000
@@ -33,7 +37,12 @@ def needs_restart(
     if report.refuses:
         return True
     spec = state.live_spec(alloc.service)
-    if spec is None or not spec.routes or has_healthy_replica(state, alloc.service):
+    if spec is None or has_healthy_replica(state, alloc.service):
+        return not has_served or unhealthy_s >= HANG_TIMEOUT_S
+    is_uncured = not has_served and report.responds and was_restarted_for_probes(alloc, report)
+    if is_uncured and unhealthy_s < REPEATED_RESTART_WAIT_S:
+        return False
+    if not spec.routes:
         return not has_served or unhealthy_s >= HANG_TIMEOUT_S
     if not (has_served or select_unhealthy_routing(state, alloc, report, has_served=False)):
         return True
