@@ -54,7 +54,7 @@ def test_busy_replicas_keep_their_share_and_broken_ones_lose_it(tmp_path: Path) 
         site.wait(UNHEALTHY_S)
         assert site.list_routed() == [healthy, busy]
         site.behaviours[busy] = FROZEN
-        site.wait(90)
+        site.wait(90 + 25)  # its last late pass also counts for that probe's duration
         assert site.list_routed() == [healthy]
 
 

@@ -38,8 +38,12 @@ class NeededReplicaTracker(msgspec.Struct):
         now_ms: int,
     ) -> bool:
         """Account for a replica's newest report, and return True if it should get traffic."""
-        is_inherited = alloc.is_busy and alloc.id not in self._seen  # from the previous leader
-        self._seen.add(alloc.id)
+        is_inherited = False
+        if alloc.id not in self._seen:  # Continue with the previous leader's decision.
+            self._seen.add(alloc.id)
+            is_inherited = alloc.is_busy
+            if alloc.status == "running" and not alloc.is_busy and _has_busy_replica(state, alloc):
+                self._frozen.add(alloc.id)
         is_unhealthy = alloc_condition_from_report(alloc, report) in ("sick", "up")
         if report is None or report.refuses or not (is_unhealthy and has_served_since_start(alloc)):
             self._needed_since_ms.pop(alloc.id, None)
@@ -68,6 +72,10 @@ class NeededReplicaTracker(msgspec.Struct):
             self._needed_since_ms.pop(alloc_id, None)
             self._frozen.discard(alloc_id)
             self._seen.discard(alloc_id)
+
+
+def _has_busy_replica(state: State, alloc: Allocation) -> bool:
+    return any(other.is_busy for other in state.active_allocs_of_service(alloc.service))
 
 
 def _has_slow_sibling(state: State, agents: AgentPool, alloc: Allocation) -> bool:
