@@ -94,7 +94,9 @@ class ReplacedConnectionCloser:
                 self._state.lingering_allocs(),
                 find_allocs_of_services(allocs, watched),
             )
-            if alloc.standby or alloc.status == "stopping" or alloc.linger_phase == "draining"
+            if alloc.standby
+            or alloc.status == "stopping"
+            or (alloc.is_lingering and alloc.linger_phase in ("draining", "finishing"))
             if alloc.address.startswith(prefix)
             if not alloc.standby_for  # it is about to take over
         }
@@ -102,7 +104,8 @@ class ReplacedConnectionCloser:
     async def _close_connections(self, state: State, alloc: Allocation) -> None:
         """Close each connection that is still used for new calls, between two of them. Nothing
         else ends the other connections of a standby, so those are closed when a stopping container
-        would be killed: after one `stop_timeout` to drain, and another to exit.
+        would be killed: after one `stop_timeout` to drain, and another to exit. Long requests
+        delay that.
         """
         drain_s = max(spec.drain_timeout_ms for spec in list_stop_specs(state, alloc)) / 1000
         stop_timeout_s = get_stop_timeout_ms(state, alloc) / 1000
@@ -112,7 +115,8 @@ class ReplacedConnectionCloser:
         must_close_all = alloc.standby
         while True:
             overdue_s = monotonic() - deadline
-            if must_close_all and overdue_s >= stop_timeout_s:
+            is_finishing = self._state.allocations.get(alloc.id, alloc).linger_phase == "finishing"
+            if must_close_all and overdue_s >= stop_timeout_s and not is_finishing:
                 must_close_all = False
                 await self._abort(alloc, lambda _: True)
             else:

@@ -348,9 +348,10 @@ UnhealthyRouting = Literal["", "busy", "last_resort"]
 """
 
 
-LingerPhase = Literal["", "serving", "draining", "drained"]
-"""What a `lost` replica without a volume still does (`plan/lingering.py`). A `drained` one has
-no callers on other nodes, and waits for its agent to stop it.
+LingerPhase = Literal["", "serving", "draining", "drained", "finishing"]
+"""What a replaced or `lost` replica still does (`plan/lingering.py`). A `drained` one has no
+callers on other nodes, and waits for its agent to stop it. `finishing` is for a `stopped` one or a
+standby that still has requests from before a deploy's switch.
 """
 
 
@@ -423,6 +424,11 @@ class Allocation(
     def is_unknown(self) -> bool:
         """Whether the allocation is `lost` only because its node is down, and is still routed."""
         return bool(self.volume_folders_while_unknown)
+
+    @property
+    def is_lingering(self) -> bool:
+        """Whether the allocation has ended and has no reservation, but mill lets it run."""
+        return self.status in ENDED_STATUSES and bool(self.linger_phase)
 
     @property
     def is_gone(self) -> bool:

@@ -140,6 +140,7 @@ class HeartbeatBuilder(msgspec.Struct, kw_only=True):
             edge_error=edge.last_error,
             rescues=self.volumes.rescues.reports,
             busy=tuple(sorted(edge.draining_ips_with_active_requests)),
+            busy_with_requests=tuple(sorted(edge.draining_ips_with_ordinary_requests)),
             log_error=self.replica.disk_failure_reason,
             runtime_error=self.containerd_supervisor.error,
             warnings=(

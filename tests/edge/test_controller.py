@@ -282,6 +282,38 @@ async def test_idle_edge_with_drained_replica_rarely_wakes_envoy(node: EdgeNode)
 
 
 @pytest.mark.slow
+async def test_websocket_keeps_a_drain_busy_but_is_no_ordinary_request(node: EdgeNode) -> None:
+    backend, state = await start_web_service(next_loopback_address())
+    backend.response_gate = asyncio.Event()
+    node.ingress = replace(node.ingress, access_log_enabled=True)
+    node.start(FakeLedger(state))
+    await node.wait_until_confirmed()
+    await node.envoy.wait_until_ready(60)
+    reader, writer = await asyncio.open_connection(node.ingress.address, node.ingress.http_port)
+    upgrade = "connection: upgrade\r\nupgrade: websocket\r\n"
+    writer.write(f"GET / HTTP/1.1\r\nhost: {HOST}\r\n{upgrade}\r\n".encode())
+    assert b" 101 " in await reader.readline()
+    client = node.client()
+    request = asyncio.create_task(client.request("POST"))
+    await wait_until(lambda: backend.request_count)
+
+    idle = next_loopback_address()  # the end of its drain shows that Envoy has been polled
+    for name, address in ((backend.name, backend.address), ("web-bbbbbb", idle)):
+        state = with_alloc(state, name, "web", address, backend.port, "stopping")
+    await node.apply_state(state)
+    await node.wait_until(lambda edge: idle not in edge.draining_ips_with_active_requests)
+    assert node.edge.draining_ips_with_ordinary_requests == {backend.address}
+
+    backend.response_gate.set()
+    assert await request == (200, backend.name)
+    await node.wait_until(lambda edge: not edge.draining_ips_with_ordinary_requests)
+    assert node.edge.draining_ips_with_active_requests == {backend.address}
+    writer.close()
+    client.close()
+    await backend.kill_node()
+
+
+@pytest.mark.slow
 async def test_drain_waits_for_a_request_that_has_outlasted_a_network_pause(node: EdgeNode) -> None:
     backend, state = await start_web_service(next_loopback_address())
     backend.response_gate = asyncio.Event()

@@ -15,10 +15,11 @@ from typing import Any
 
 from envoy.config.accesslog.v3 import accesslog_pb2
 from envoy.extensions.access_loggers.file.v3 import file_pb2
+from envoy.extensions.access_loggers.stats.v3 import stats_pb2
 
 from reconciler.edge.envoy.path_matching import HEALTH_PATH
 
-PROTO_MODULES = (accesslog_pb2, file_pb2)
+PROTO_MODULES = (accesslog_pb2, file_pb2, stats_pb2)
 """Protobuf modules that must be imported for the `@type` URLs below to resolve."""
 
 PIPE_LINK_NAME = "access.pipe"
@@ -50,26 +51,56 @@ _LOG_FIELDS = {
     "grpc_status": "%GRPC_STATUS_NUMBER%",
 }
 
+_IS_NOT_HEALTH_CHECK = {
+    "header_filter": {
+        "header": {
+            "name": ":path",
+            "string_match": {"exact": HEALTH_PATH},
+            "invert_match": True,
+            "treat_missing_header_as_empty": True,
+        }
+    }
+}
+"""Load balancers send a health check every second."""
+_TUNNEL_OPENS = {"types": ["DownstreamTunnelSuccessfullyEstablished"]}
+_AT_END = {"log_type_filter": {**_TUNNEL_OPENS, "exclude": True}}
+_IS_UPGRADE = {
+    "status_code_filter": {
+        "comparison": {"op": "EQ", "value": {"default_value": 101, "runtime_key": "mill.none"}}
+    }
+}
+
+
+def _build_upgrade_counter(name: str, when: dict[str, Any]) -> dict[str, Any]:
+    """Build a logger that counts WebSockets by container address, which limits the counters.
+
+    Envoy's own count of active requests includes them, but a drain must tell them apart.
+    """
+    stat = {"name": name, "tags": [{"name": "to", "value_format": "%UPSTREAM_HOST%"}]}
+    return {
+        "name": "envoy.access_loggers.stats",
+        "filter": {"and_filter": {"filters": [_IS_UPGRADE, when]}},
+        "typed_config": {
+            "@type": "type.googleapis.com/envoy.extensions.access_loggers.stats.v3.Config",
+            "stat_prefix": "upgrades",
+            "counters": [{"stat": stat, "value_fixed": 1}],
+        },
+    }
+
+
+ACCESS_LOG_OPTIONS = {"flush_log_on_tunnel_successfully_established": True}
 ACCESS_LOG: list[dict[str, Any]] = [
     {
         "name": "envoy.access_loggers.file",
-        # Skip health checks: load balancers send one every second.
-        "filter": {
-            "header_filter": {
-                "header": {
-                    "name": ":path",
-                    "string_match": {"exact": HEALTH_PATH},
-                    "invert_match": True,
-                    "treat_missing_header_as_empty": True,
-                }
-            }
-        },
+        "filter": {"and_filter": {"filters": [_IS_NOT_HEALTH_CHECK, _AT_END]}},
         "typed_config": {
             "@type": "type.googleapis.com/envoy.extensions.access_loggers.file.v3.FileAccessLog",
             "path": PIPE_LINK_NAME,
             "log_format": {"json_format": _LOG_FIELDS, "omit_empty_values": True},
         },
-    }
+    },
+    _build_upgrade_counter("opened", {"log_type_filter": _TUNNEL_OPENS}),
+    _build_upgrade_counter("closed", _AT_END),
 ]
 
 

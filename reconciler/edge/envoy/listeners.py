@@ -32,7 +32,7 @@ from reconciler.edge.certificate_filter_chains import (
     ChainAssignments,
 )
 from reconciler.edge.envoy import prompt_close
-from reconciler.edge.envoy.access_log import ACCESS_LOG
+from reconciler.edge.envoy.access_log import ACCESS_LOG, ACCESS_LOG_OPTIONS
 from reconciler.edge.envoy.cache_headers import TRUSTED_PROXY_CACHE_FILTERS
 from reconciler.edge.envoy.lua_sharing import share_lua_interpreters
 from reconciler.edge.envoy.proxy_protocol import PROXY_PROTOCOL_FILTERS, match_proxy_header
@@ -582,6 +582,7 @@ def build_http_connection_manager_filter(name: str, *, access_log_enabled: bool)
     overrides: dict[str, Any] = {"stat_prefix": listener}
     if access_log_enabled:
         overrides["access_log"] = ACCESS_LOG
+        overrides["access_log_options"] = ACCESS_LOG_OPTIONS
     if listener == "http3":
         overrides |= {"codec_type": "HTTP3", "http3_protocol_options": {}}
     if name.endswith(TRUSTED_PROXY_SUFFIX):

@@ -10,9 +10,10 @@ import contextlib
 import os
 import shutil
 import socket
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from time import monotonic, time
+from typing import get_args
 
 import msgspec
 import structlog
@@ -27,6 +28,7 @@ from reconciler.edge.envoy.process import (
     EnvoyError,
     EnvoyProcess,
 )
+from reconciler.edge.envoy.upstreams import http_cluster_name
 from reconciler.edge.envoy.xds import (
     ECDS,
     LDS,
@@ -39,6 +41,7 @@ from reconciler.edge.envoy.xds import (
     XdsResources,
 )
 from reconciler.edge.envoy.xds_resources import serialize_xds_resource
+from reconciler.edge.routing_table import UpstreamProtocol
 from reconciler.errors import MillError
 from reconciler.net.socket_handover import (
     duplicate_bound_sockets,
@@ -167,6 +170,26 @@ class EnvoySupervisor:
             for item in self._processes()
         ]
         return {ip for item in counts for ip, _ in item}
+
+    async def endpoint_ips_with_ordinary_requests(
+        self, services: Mapping[tuple[str, int], str]
+    ) -> set[str]:
+        """Return the IPs of the endpoints with a request from the ingress that is not a WebSocket.
+
+        `services` names the service of each endpoint. Raises EnvoyError.
+        """
+        clusters = {
+            http_cluster_name(name, protocol)
+            for name in services.values()
+            for protocol in get_args(UpstreamProtocol)
+        }
+        ips: set[str] = set()
+        for envoy in self._processes():
+            # In this order, a WebSocket that closes meanwhile hides no request.
+            if counts := await envoy.count_active_requests_by_endpoint(services, clusters):
+                upgrades = await envoy.count_open_upgrades_by_endpoint()
+                ips.update(key[0] for key, count in counts.items() if count > upgrades[key])
+        return ips
 
     async def check_response(self) -> None:
         """Raise EnvoyError if an Envoy that has finished starting does not respond. Also apply

@@ -3,6 +3,7 @@
 Retirement is level-triggered: the state says which allocations are `stopping`, and the agents
 report which containers exist. Containers that the state does not know, or records as finished, are
 removed too. A lost replica that still runs drains in the same way, once it is not needed.
+A deploy's old container that has ordinary requests after its drain lingers until they end.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from reconciler.executor.leader.lifecycle.linger_phases import (
     build_phase_command,
     find_returned_agent,
     list_phase_changes,
+    list_standby_changes,
 )
 from reconciler.executor.leader.nodes.lag_monitor import STALE_INGRESS_S
 from reconciler.executor.leader.volumes.rescue_advice import warn_deploy_of_rescues
@@ -44,6 +46,7 @@ from reconciler.plan.dependency_order import (
     is_meant_to_run,
     select_services_that_stop_later,
 )
+from reconciler.plan.lingering import may_finish_requests, select_ids_in_the_way
 from reconciler.plan.serving import is_serving
 from reconciler.util.containment import contain
 
@@ -112,11 +115,14 @@ class OldAllocShutdownController(msgspec.Struct):
         """Run one pass over the stopping allocations, and return the seconds until the
         next pass.
         """
-        with contain("section", "lost replicas"):
+        with contain("section", "lingering replicas"):
             await self._propose_phases(list_phase_changes(self.ledger.state, self.agents))
+            requested = self._list_requested_addresses()
+            now_ms = self.ledger.clock.wall_ms()
+            await self._propose_phases(list_standby_changes(self.ledger.state, requested, now_ms))
         state = self.ledger.state
         stopping: list[AllocOrRun] = [
-            *(alloc for alloc in state.lingering_allocs() if alloc.linger_phase == "draining"),
+            *(a for a in state.lingering_allocs() if a.linger_phase in ("draining", "finishing")),
             *select_by_status(state.allocations, {"stopping"}),
             *select_by_status(state.runs, {"stopping"}),
         ]
@@ -135,6 +141,19 @@ class OldAllocShutdownController(msgspec.Struct):
         )
         self._sent_stops = {k: v for k, v in self._sent_stops.items() if k in tracked}
         return 0.1 if stopping else 1.0
+
+    def _list_requested_addresses(self) -> set[str]:
+        """Return the draining addresses that have an ordinary request from some ingress."""
+        edges = self.agents.agents_serving_traffic(seen_within_s=RECONNECT_GRACE_S)
+        return set[str]().union(*(agent.heartbeat.busy_with_requests for agent in edges))
+
+    def _may_linger(self, state: State, holder: AllocOrRun) -> bool:
+        return (
+            isinstance(holder, Allocation)
+            and holder.id not in self._sent_stops
+            and may_finish_requests(state, holder, self.ledger.clock.wall_ms())
+            and _has_serving_replica(state, holder.service)
+        )
 
     def _continue_drain(self, state: State, holder: AllocOrRun) -> _Drain | None:
         """Return a container's drain, or None if it has none or its node has returned since."""
@@ -165,9 +184,13 @@ class OldAllocShutdownController(msgspec.Struct):
             default=state.index,
         )
         busy_addresses = set[str]().union(*(agent.heartbeat.busy for agent in edges))
-        still_needed = select_services_that_stop_later(state, stopping)
+        still_needed = select_services_that_stop_later(
+            state, (holder for holder in stopping if holder.status != "stopped")
+        )
         removed: list[tuple[AllocOrRun, AgentConnection]] = []
-        drained: list[c.SetAllocStatus] = []
+        requested = self._list_requested_addresses()
+        in_the_way = select_ids_in_the_way(state)
+        phases: list[c.SetAllocStatus] = []
         for holder in stopping:
             with contain("allocation", holder.id):
                 drain = self._drains[holder.id]
@@ -189,15 +212,35 @@ class OldAllocShutdownController(msgspec.Struct):
                         and is_lost
                         and (is_idle or now >= drain.deadline)
                     ):
-                        drained.append(build_phase_command(holder, "drained"))
+                        phases.append(build_phase_command(holder, "drained"))
                     continue  # an unreachable node becomes `down`, and its allocations `lost`
                 if holder.id in agent.removed_allocs:
                     removed.append((holder, agent))
+                elif holder.status == "stopped":
+                    # A new leader has no heartbeats yet.
+                    has_requests = holder.address in requested or served_index < drain.index
+                    if holder.id in in_the_way or not (
+                        has_requests and self._may_linger(state, holder)
+                    ):
+                        self._send_stop(holder.id, agent)
                 elif holder.service in still_needed and now < drain.deadline + MAX_STOP_WAIT_S:
                     continue
                 elif not was_routed or is_idle:
                     self._send_stop(holder.id, agent)
-                elif now >= drain.deadline:
+                elif now < drain.deadline:
+                    continue
+                elif (
+                    not is_lost and holder.address in requested and self._may_linger(state, holder)
+                ):
+                    phases.append(
+                        c.SetAllocStatus(
+                            alloc=holder.id,
+                            status="stopped",
+                            was="stopping",
+                            linger_phase="finishing",
+                        )
+                    )
+                else:
                     if holder.id not in self._sent_stops:
                         log.info(
                             "drain_timed_out",
@@ -206,7 +249,7 @@ class OldAllocShutdownController(msgspec.Struct):
                             busy=[e.node for e in edges if holder.address in e.heartbeat.busy],
                         )
                     self._send_stop(holder.id, agent)
-        await self._propose_phases(drained)
+        await self._propose_phases(phases)
         for holder, agent in removed:  # first, because a deploy ends with its last stop
             with contain("killed allocation", holder.id):
                 await self._warn_deploy_of_kill(holder, agent)
@@ -238,7 +281,7 @@ class OldAllocShutdownController(msgspec.Struct):
             return
         state = self.ledger.state
         deploy = state.running_deploy_for_workload(holder.service)
-        if deploy is None:
+        if deploy is None or holder.is_lingering:
             return
         message = (
             f"a container of {holder.service} was {verdict.describe()}; raise that setting, or "
@@ -271,7 +314,7 @@ class OldAllocShutdownController(msgspec.Struct):
 
     async def _mark_stopped(self, alloc: AllocOrRun, verdict: StopVerdict | None) -> None:
         self._sent_stops.pop(alloc.id, None)
-        if isinstance(alloc, Allocation) and alloc.linger_phase:
+        if isinstance(alloc, Allocation) and alloc.is_lingering:
             await self._propose_phases([build_phase_command(alloc, "")])
             return
         try:
