@@ -14,7 +14,7 @@ from reconciler.api.types.pipelines import StageRow
 from reconciler.api.types.plans import DeployPlanResponse, ServiceRollbackPlanResponse
 from reconciler.api.types.rows import NodeRow, RevisionRow, ServiceResponse, TaskRow
 from reconciler.api.types.sources import SourceRow
-from reconciler.api.types.volumes import VolumeResponse
+from reconciler.api.types.volumes import VolumeBackupRow, VolumeResponse
 from reconciler.plan.plan_json import ServicePlan, TaskPlan
 from reconciler.ui.capacity import (
     count_extra_replicas_that_fit,
@@ -40,10 +40,12 @@ START_FIRST_EXPLANATION = (
     "New containers start alongside the old ones. Traffic switches once all are healthy; if "
     "any fails, the deploy is rolled back."
 )
-STOP_FIRST_EXPLANATION = (
-    "The old container stops before the new one starts, because both use the same volume. "
-    "Requests are queued in the meantime."
-)
+EXPLANATION_BY_STRATEGY = {
+    "recreate": "The old containers stop first, so the service is down until the new ones are "
+    "healthy.",
+    "rolling": "The containers are replaced a few at a time. If any fails, the deploy is rolled "
+    "back.",
+}
 
 
 class ActionButton(msgspec.Struct, frozen=True, kw_only=True):
@@ -97,8 +99,7 @@ def build_service_action_buttons(
     name = service.name
     base_path = f"/services/{service.name}"
     count = service.replicas.desired
-    has_volume = any(name in volume.services for volume in state.volumes)
-    strategy_text = STOP_FIRST_EXPLANATION if has_volume else START_FIRST_EXPLANATION
+    strategy_text = EXPLANATION_BY_STRATEGY.get(service.strategy or "", START_FIRST_EXPLANATION)
     actions = [
         ActionButton(
             name="Restart",
@@ -113,8 +114,9 @@ def build_service_action_buttons(
             ),
         )
     ]
-    if service.allocations:
-        item = service.allocations[0]
+    if service.is_stopped:  # There is nothing to restart.
+        actions.clear()
+    if service.revision:
         actions.append(
             ActionButton(
                 name="Scale",
@@ -122,14 +124,11 @@ def build_service_action_buttons(
                 expected=None,
                 command=f"mill scale {name}=",
                 submit_label="Scale",
-                number=count,
+                number=count or 1,
+                is_primary=service.is_stopped,
                 can_rehearse=True,
                 steps=(
-                    "Each replica reserves "
-                    f"{'' if item.cpu_is_default else f'{item.cpu:g} cores and '}"
-                    f"{format_approximate_size(item.memory)}. "
-                    f"The cluster has capacity for {count_extra_replicas_that_fit(state, item)} "
-                    "more.",
+                    *_describe_replica_size(state, service),
                     "Scaling up keeps the running replicas. Scaling down stops the newest.",
                     "The next release of the service returns to the number in its manifest.",
                 ),
@@ -142,6 +141,17 @@ def build_service_action_buttons(
     if not state.may_make(rollback.call):  # A hold needs access to the whole source.
         rollback = _rollback_action(service, previous, strategy_text, offers_hold=False)
     return [_add_rollback_plan(rollback, name, rollback_plan), *actions]
+
+
+def _describe_replica_size(state: ClusterSnapshot, service: ServiceResponse) -> list[str]:
+    if not service.allocations:
+        return [f"{service.name} has no replica now."]
+    alloc = service.allocations[0]
+    cores = "" if alloc.cpu_is_default else f"{alloc.cpu:g} cores and "
+    return [
+        f"Each replica reserves {cores}{format_approximate_size(alloc.memory)}. "
+        f"The cluster has capacity for {count_extra_replicas_that_fit(state, alloc)} more."
+    ]
 
 
 def _add_rollback_plan(
@@ -236,7 +246,9 @@ def build_node_action_buttons(state: ClusterSnapshot, node: NodeRow) -> list[Act
     steps = [
         f"{format_count(count, 'allocation')} {moves} to other nodes. Replacements start first."
     ]
-    if pinned:
+    if len(state.nodes) == 1:
+        steps = ["There is no other node, so the allocations stay on this node."]
+    elif pinned:
         steps.append(
             f"{join_names(pinned)} {choose_singular_or_plural(pinned, 'stops', 'stop')} while the "
             "volume data is moved."
@@ -313,7 +325,6 @@ def build_volume_action_buttons(volume: VolumeResponse, now: str) -> list[Action
     if backup is None or not backup.at:
         return actions
     label = f"backup {backup.id[:8]} ({format_time_or_date(backup.at, now)})"
-    backup_age = format_time_span(seconds_between(backup.at, now))
     return [
         *actions,
         ActionButton(
@@ -327,25 +338,45 @@ def build_volume_action_buttons(volume: VolumeResponse, now: str) -> list[Action
                 "Running services are not affected.",
             ),
         ),
-        ActionButton(
-            name="Restore",
-            path=f"{base_path}/restore",
-            expected=backup.id,
-            command=f"mill volume restore {name} --at {backup.id[:8]}",
-            submit_label="Restore backup",
-            confirmation_text=name,
-            steps=(
-                f"{join_names(services)} "
-                f"{choose_singular_or_plural(services, 'restarts', 'restart')} with "
-                f"the data from {label}."
-                if services
-                else f"Replaces the data with {label}.",
-                f"Data written since that backup, {backup_age} ago, is removed from the volume. "
-                "A copy of the current data is kept.",
-                *(f"Warning: {text}." for text in volume.restore_warnings),
-            ),
-        ),
+        build_restore_button(volume, backup, now),
     ]
+
+
+def can_restore_volume(volume: VolumeResponse) -> bool:
+    is_unavailable = volume.status in ("moving", "waiting") or volume.reachable_node_hint
+    return not is_unavailable and not volume.preview
+
+
+def build_restore_button(volume: VolumeResponse, backup: VolumeBackupRow, now: str) -> ActionButton:
+    name = volume.name
+    services = volume.services
+    label = f"backup {backup.id[:8]}"
+    age = ""
+    if backup.at:
+        label += f" ({format_time_or_date(backup.at, now)})"
+        age = f", {format_time_span(seconds_between(backup.at, now))} ago,"
+    warnings = list(backup.restore_warnings)
+    if backup.other_lineage:
+        warnings.insert(0, "this backup is of an earlier volume, or of another cluster")
+    if backup.fault:
+        warnings.insert(0, f"this backup failed its test: {backup.fault}")
+    verb = choose_singular_or_plural(services, "restarts", "restart")
+    return ActionButton(
+        name="Restore",
+        path=f"/volumes/{name}/restore",
+        expected=backup.id,
+        command=f"mill volume restore {name} --at {backup.id[:8]}",
+        submit_label="Restore backup",
+        confirmation_text=name,
+        steps=(
+            f"{join_names(services)} {verb} with the data from {label}."
+            if services
+            else f"Replaces the data with {label}.",
+            f"Data written since that backup{age} is removed from the volume. "
+            "A copy of the current data is kept.",
+            *(f"Warning: {text}." for text in warnings),
+        ),
+    )
 
 
 def build_resolve_button(hotfix: HotfixRow) -> ActionButton | None:
@@ -439,6 +470,11 @@ def build_deploy_action_buttons(deploy: DeployView) -> list[ActionButton]:
     """Return the cancel action if the deploy is in progress."""
     first = "The build stops." if deploy.building else "The new containers stop."
     steps = (f"{first} Traffic stays on the previous revisions.",)
+    if names := deploy.record.stops_first:
+        steps = (
+            f"{first} Stopped containers of {join_names(names)} start again with the previous "
+            "revision, on the present data. A service with no other replica is down until then.",
+        )
     return (
         [
             ActionButton(

@@ -783,8 +783,9 @@ class _BrowserRequest:
 
     def set_theme(self, theme: str) -> Response:
         """Store the chosen theme in a cookie and redirect to the referring page."""
-        path = _split_url(self.request.headers.get("referer", "")).path
-        response = _redirect("/" + path.lstrip("/\\"))  # two slashes would name another site
+        referer = _split_url(self.request.headers.get("referer", ""))
+        path = "/" + referer.path.lstrip("/\\")  # two slashes would name another site
+        response = _redirect(f"{path}?{referer.query}" if referer.query else path)
         response.set_cookie(
             "mill-theme",
             theme if theme in THEMES else "",

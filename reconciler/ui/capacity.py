@@ -93,9 +93,8 @@ def _truncate_label(name: str, width: float) -> str:
 
 def services_with_volumes_on_node(state: ClusterSnapshot, node: NodeRow) -> list[str]:
     """Return the services that use a volume on this node."""
-    return [
-        name for volume in state.volumes if volume.node == node.name for name in volume.services
-    ]
+    volumes = (volume for volume in state.volumes if volume.node == node.name)
+    return list(dict.fromkeys(name for volume in volumes for name in volume.services))
 
 
 def find_capacity_shortages_after_node_loss(state: ClusterSnapshot, node: NodeRow) -> list[str]:

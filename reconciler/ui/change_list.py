@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import msgspec
+from msgspec.structs import replace
 
+from reconciler.api.status_display import list_outages
 from reconciler.api.types.changes import ChangeRow
+from reconciler.api.types.rows import DeployRecord
 from reconciler.ui.cluster_snapshot import ClusterSnapshot
 from reconciler.ui.formatting import format_user_name, join_names
 
@@ -65,13 +68,27 @@ def build_change_view(change: ChangeRow, *, is_reverted: bool = False) -> Change
     )
 
 
+def _add_deploy_facts(view: ChangeView, deploy: DeployRecord | None) -> ChangeView:
+    if deploy is None:
+        return view
+    if deploy.outcome == "cancelled" and not view.row.replaced:
+        view = replace(view, status="cancelled", icon="inactive", effect="cancelled")
+    scaling = f"scaled to {deploy.scaled_to}" if isinstance(deploy.scaled_to, int) else ""
+    parts = (view.effect, scaling, *list_outages(deploy))
+    return replace(view, effect="; ".join(filter(None, parts)))
+
+
 def list_change_views(state: ClusterSnapshot, *, previews: bool = False) -> list[ChangeView]:
     """Return the recent changes, newest first; those of previews only if `previews` is set."""
     reverted = {
         deploy.id for deploy in state.deploys if deploy.reverted_by or deploy.rolled_back_by
     }
+    deploys = {deploy.id: deploy for deploy in state.deploys}
     return [
-        build_change_view(change, is_reverted=change.deploy in reverted)
+        _add_deploy_facts(
+            build_change_view(change, is_reverted=change.deploy in reverted),
+            deploys.get(change.deploy),
+        )
         for change in state.changes
         if previews or not change.preview
     ]

@@ -6,6 +6,7 @@ import msgspec
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from reconciler.api.status_display import list_outages
 from reconciler.api.types.rows import DeployRecord
 from reconciler.ui.cluster_snapshot import ClusterSnapshot
 from reconciler.ui.formatting import format_count, format_user_name, join_names
@@ -21,7 +22,7 @@ class DeployView(msgspec.Struct, frozen=True, kw_only=True):
     run afterwards, if it is the same. `last_action`: a later restart or scaling. `culprit`: the
     service or task that caused the failure, and `container` its allocation or run. A deploy
     `has_failed` before its traffic switch, and `is_reverted` after it. One that `is_cancelled`
-    counts as failed, but is never called rolled back.
+    counts as failed, but is never called rolled back. `traffic` says whether its services serve.
     """
 
     record: DeployRecord
@@ -40,12 +41,14 @@ class DeployView(msgspec.Struct, frozen=True, kw_only=True):
     is_running: bool
     has_failed: bool
     is_cancelled: bool
+    is_replaced: bool
     is_reverted: bool
     is_watch_interrupted: bool
     building: tuple[str, ...]
     culprit: str
     container: str
     failure: str
+    traffic: str
 
 
 def build_deploy_view(state: ClusterSnapshot, deploy: DeployRecord) -> DeployView:
@@ -80,13 +83,29 @@ def build_deploy_view(state: ClusterSnapshot, deploy: DeployRecord) -> DeployVie
         is_running=is_running,
         has_failed=not is_running and deploy.outcome != "deployed",
         is_cancelled=deploy.outcome == "cancelled",
+        is_replaced=bool(change and change.replaced),
         is_reverted=bool(deploy.reverted_by),
         is_watch_interrupted=bool(deploy.watch and deploy.watch.result == "interrupted"),
         building=deploy.building or (),
         culprit=culprit,
         container=reason.split()[0] if container_of else "",
         failure=_describe_failure(deploy, culprit, bool(container_of)),
+        traffic=_describe_traffic(deploy),
     )
+
+
+def _describe_traffic(deploy: DeployRecord) -> str:
+    if outages := list_outages(deploy):
+        return " ".join(f"{outage}." for outage in outages)
+    is_running = deploy.outcome in IN_PROGRESS_OUTCOMES
+    if deploy.stops_first:
+        names = join_names(deploy.stops_first)
+        return f"Old containers of {names} stop before the new ones start." if is_running else ""
+    if deploy.outcome == "rollback_failed":
+        return ""
+    if deploy.outcome == "running":
+        return "Traffic stays on the previous revisions until all new containers are healthy."
+    return f"Traffic {'stays' if is_running else 'stayed'} on the previous revisions."
 
 
 def _describe_failure(deploy: DeployRecord, culprit: str, container_failed: bool) -> str:

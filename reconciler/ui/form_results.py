@@ -10,6 +10,7 @@ _MESSAGE_BY_ACTION = {
     "approve": "Commit approved",
     "backup": "Backup started",
     "cancel": "Cancellation requested",
+    "discard": "Hotfix discarded",
     "drain": "Drain started",
     "forget": "Volume marked as lost",
     "pause": "Schedule paused",

@@ -6,8 +6,10 @@ on exactly that or refuses. The others are checked here, against the cluster's p
 
 from __future__ import annotations
 
+from reconciler.api.calls.hotfixes import DiscardHotfix
 from reconciler.api.calls.sources import ResumeSource
 from reconciler.api.calls.volumes import DeleteVolume
+from reconciler.api.types.hotfixes import HotfixRow
 from reconciler.api.types.sources import SourceRow
 from reconciler.api.types.volumes import VolumeRow
 from reconciler.ui.api_client import ApiResponseError
@@ -26,9 +28,14 @@ def describe_lost_volume_target(volume: VolumeRow) -> str:
     return f"{volume.status} {volume.node}"
 
 
+def describe_discard_target(row: HotfixRow) -> str:
+    """Identify a manual change. A scaling or a rollback has no hotfix ID that a call could name."""
+    return f"change {row.deploy}"
+
+
 def needs_target_check(call: FormCall) -> bool:
     """Return whether `check_form_target` must pass before the call is made."""
-    return isinstance(call, ResumeSource | DeleteVolume)
+    return isinstance(call, ResumeSource | DeleteVolume | DiscardHotfix)
 
 
 def check_form_target(state: ClusterSnapshot, call: FormCall, expected: str) -> None:
@@ -50,6 +57,9 @@ def _find_present_target(state: ClusterSnapshot, call: FormCall) -> tuple[str, s
     """Return what the call would act on now, and a phrase that describes it."""
     if isinstance(call, ResumeSource) and (source := state.find_source(call.name)):
         return describe_resume_target(source), f"source {source.name} is now {source.status}"
+    for row in state.hotfixes:
+        if isinstance(call, DiscardHotfix) and row.service == call.service:
+            return describe_discard_target(row), f"{row.service} was changed again"
     for volume in state.volumes:
         if isinstance(call, DeleteVolume) and volume.name == call.name:
             place = volume.node or "no node"

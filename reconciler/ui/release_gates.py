@@ -7,6 +7,7 @@ import re
 from urllib.parse import urlencode
 
 import msgspec
+from msgspec.structs import replace
 
 from reconciler.api.plan_display import keeps_running_version, list_visible_changes
 from reconciler.api.types.plans import DeployPlanResponse
@@ -137,14 +138,25 @@ def describe_planned_commit(source: SourceRow, plan: DeployPlanResponse) -> list
     return [*sentences, *map(capitalize_and_add_period, notices)]
 
 
+def add_plan_to_resume(
+    button: ActionButton, source: SourceRow, result: PlanResult | None
+) -> ActionButton:
+    """Add the subject and the changes of the commit to a Resume button, if it has been planned."""
+    plan = result.plan if result else None
+    if plan is None or not button.path.endswith(f"/{plan.commit}"):
+        return button
+    steps = (*button.steps, *describe_planned_commit(source, plan))
+    return replace(button, steps=steps, changes=list_confirmed_changes(plan))
+
+
 def identify_review(
     source: SourceRow, result: PlanResult | None, buttons: list[ActionButton]
 ) -> str:
     """Identify a commit's plan with its buttons, which no live update may swap.
 
-    Return "" if the page shows neither.
+    Return "" if the page shows neither, or the plan is not ready.
     """
-    if not buttons and not (source.gated and result):
+    if (source.gated and not result) or not (buttons or source.gated):
         return ""
     plan = result.plan if result else None
     forms = [(button.path, button.expected) for button in buttons]
@@ -227,7 +239,7 @@ def _approval_actions(
             command=f"mill git approve {source} --commit {commit[:7]}",
             submit_label=f"Approve {commit[:7]} for {source}",
             is_primary=not row.hold and row.status != "suspended",
-            expected=urlencode(_list_shown_facts(plan)) if plan else "",
+            expected=" ".join(_list_shown_facts(plan).values()) if plan else "",
             changes=list_confirmed_changes(plan) if plan else (),
             steps=(
                 *(describe_planned_commit(row, plan) if plan else (unplanned,)),

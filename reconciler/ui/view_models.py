@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from reconciler.api.hotfix_display import HotfixSummary, summarize_hotfixes
 from reconciler.api.source_display import describe_drift, reword_for_person
+from reconciler.api.status_display import describe_certificate
 from reconciler.api.types.pipelines import StageRow
 from reconciler.api.types.rows import (
     HostCertificateRow,
@@ -18,7 +19,7 @@ from reconciler.api.types.rows import (
     TaskRow,
 )
 from reconciler.api.types.sources import SourceRow
-from reconciler.api.types.volumes import VolumeResponse
+from reconciler.api.types.volumes import VolumeBackupRow, VolumeResponse
 from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.ui import action_buttons, capacity, release_gates
 from reconciler.ui.action_buttons import ActionButton
@@ -28,6 +29,7 @@ from reconciler.ui.cluster_snapshot import ClusterSnapshot
 from reconciler.ui.deploy_views import DeployView, build_deploy_view, index_deploys_by_revision
 from reconciler.ui.formatting import (
     capitalize_and_add_period,
+    get_run_icon,
     measure_run_duration_s,
     seconds_between,
 )
@@ -106,10 +108,14 @@ def services_waiting_for_volume(state: ClusterSnapshot) -> dict[str, str]:
 
 
 class RouteView(msgspec.Struct, frozen=True):
-    """A route. `fault` is "closed", or a state of its service, such as "down" or "slow"."""
+    """A route. `fault` is "closed", or a state of its service, such as "down" or "slow".
+
+    `certificate` describes its certificate as `mill routes` does.
+    """
 
     row: RouteRow
     fault: str
+    certificate: str
 
 
 class HostView(msgspec.Struct, frozen=True, kw_only=True):
@@ -130,9 +136,14 @@ def build_route_views(state: ClusterSnapshot) -> list[RouteView]:
         **{row.subject: "failing requests" for row in state.alarms if row.kind == AlarmKind.ERRORS},
         **{service.name: "down" for service in state.services if not service.replicas.healthy},
         **serving,
+        **{service.name: "stopped" for service in state.services if service.is_stopped},
     }
     return [
-        RouteView(route, "closed" if route.closed else faults.get(route.service, ""))
+        RouteView(
+            route,
+            "closed" if route.closed else faults.get(route.service, ""),
+            describe_certificate(route),
+        )
         for route in state.routes
     ]
 
@@ -152,7 +163,7 @@ def build_host_views(state: ClusterSnapshot) -> list[HostView]:
         hosts.append(
             HostView(
                 certificate=cert,
-                remaining_percent=round(100 * remaining_fraction, 1),
+                remaining_percent=round(100 * max(remaining_fraction, 0), 1),
                 routes=[route for route in routes if route.row.host == name],
             )
         )
@@ -186,6 +197,7 @@ class SourceView(msgspec.Struct, frozen=True, kw_only=True):
     and `summary` too if a rollback does. `stage` is None if its pipeline could not be built.
 
     `release_buttons` let `next_commit` through. `review_id` identifies them and the commit's plan.
+    Both strings are empty until that plan is ready.
     """
 
     row: SourceRow
@@ -241,8 +253,12 @@ def build_source_view(
     # No poll reads the gates for a rolled-back head, so a closed window may refuse its release.
     needs_resume = not releases or (source.gates and source.gates.window and not source.gated)
     if needs_resume and (plan or not source.next_release):  # A pending plan may bring a release.
-        releases += action_buttons.build_end_hold_buttons(source, stage)
+        releases += (
+            release_gates.add_plan_to_resume(button, source, plan)
+            for button in action_buttons.build_end_hold_buttons(source, stage)
+        )
     waiting = release_gates.build_waiting_commit(source, plan)
+    is_plan_pending = plan is None and bool(source.gated or source.next_release)
     reviewed_buttons = [*releases, *(waiting.buttons if waiting else ())]
     return SourceView(
         row=source,
@@ -256,7 +272,7 @@ def build_source_view(
         commits=commits,
         gate_phrases=release_gates.summarize_gates(source),
         waiting=waiting,
-        next_commit=get_next_commit(source),
+        next_commit="" if is_plan_pending else get_next_commit(source),
         review_id=release_gates.identify_review(source, plan, reviewed_buttons),
         release_buttons=releases,
         hotfixes=hotfixes,
@@ -279,6 +295,9 @@ def _describe_sync_status(source: SourceRow, stage: StageRow | None) -> tuple[st
 
 
 # -- nodes, volumes and tasks ----------------------------------------------------------------------
+
+
+_EVEN_MINUTE_STEPS = {f"*/{step}" for step in range(1, 60) if 60 % step == 0}
 
 
 class NodeView(msgspec.Struct, frozen=True, kw_only=True):
@@ -313,6 +332,7 @@ class VolumeView(msgspec.Struct, frozen=True, kw_only=True):
     used_percent: float
     restored: ChangeView | None
     verified_at: str
+    backups: list[tuple[VolumeBackupRow, list[ActionButton]]]
     buttons: list[ActionButton]
 
 
@@ -326,11 +346,21 @@ def build_volume_view(state: ClusterSnapshot, volume: VolumeResponse) -> VolumeV
         if (change.row.kind, change.row.subject) == ("restore", volume.name)
         and change.status != "running"
     )
+    can_restore = action_buttons.can_restore_volume(volume)
     return VolumeView(
         row=volume,
         used_percent=100 * (volume.used or 0) / volume.size if volume.size else 0,
         restored=next(restores, None),
         verified_at=max(verified_times, default=""),
+        backups=[
+            (
+                backup,
+                [action_buttons.build_restore_button(volume, backup, state.now)]
+                if can_restore
+                else [],
+            )
+            for backup in reversed(volume.backups)
+        ],
         buttons=action_buttons.build_volume_action_buttons(volume, state.now),
     )
 
@@ -350,12 +380,8 @@ def build_task_view(state: ClusterSnapshot, task: TaskRow) -> TaskView:
     return TaskView(
         row=task,
         schedule=describe_schedule(task),
-        marks=[
-            (run.started_at, "bad" if run.status == "failed" else "ok")
-            for run in state.runs
-            if run.name == task.name
-        ],
-        has_failed=task.last is not None and task.last.status == "failed",
+        marks=[(run.started_at, get_run_icon(run)) for run in state.runs if run.name == task.name],
+        has_failed=task.last is not None and get_run_icon(task.last) == "bad",
         duration_s=measure_run_duration_s(task.last) if task.last else None,
         buttons=action_buttons.build_task_action_buttons(task),
     )
@@ -373,10 +399,10 @@ def describe_schedule(task: TaskRow) -> str:
         return "on demand"
     zone = f", {task.timezone}" if task.timezone != "UTC" else " UTC"
     match task.schedule.split():
-        case [minute, "*", "*", "*", "*"] if minute.startswith("*/"):
+        case [minute, "*", "*", "*", "*"] if minute in _EVEN_MINUTE_STEPS:
             return f"every {minute[2:]} min"
         case [minute, "*", "*", "*", "*"] if minute.isdigit():
-            return f"hourly at :{int(minute):02}"
+            return f"hourly at :{int(minute):02}{'' if task.timezone == 'UTC' else zone}"
         case [minute, hour, "*", "*", "*"] if minute.isdigit() and hour.isdigit():
             return f"daily at {int(hour):02}:{int(minute):02}{zone}"
         case _:

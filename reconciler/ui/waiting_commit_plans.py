@@ -6,9 +6,11 @@ They come from the same endpoint as `mill plan --source`.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
 from reconciler.api.calls.plans import PlanSourceCommit
+from reconciler.api.types.hotfixes import HotfixDiscardResponse
 from reconciler.api.types.plans import DeployPlanResponse
 from reconciler.api.types.sources import SourceRow
 from reconciler.ui.api_client import ApiResponseError, InProcessApiClient
@@ -24,10 +26,14 @@ MAX_CACHED_PLANS = 100
 
 
 class PlanResult(NamedTuple):
-    """A commit's plan, or the reason why it cannot be planned."""
+    """A commit's plan, or the reason why it cannot be planned.
+
+    `discard` is set if the commit replaces a discarded hotfix.
+    """
 
     plan: DeployPlanResponse | None
     problem: str = ""
+    discard: HotfixDiscardResponse | None = None
 
 
 class _CachedPlan(NamedTuple):
@@ -64,18 +70,25 @@ class WaitingCommitPlanCache:
     ) -> dict[str, PlanResult | None]:
         """Return the plans by source: None for one that is not ready."""
         waiting = [source for source in cluster.sources if source.gated or source.next_release]
-        plans = {
-            source.name: self._ensure_requested(api, cluster, source)
-            for source in waiting[:MAX_PLANS_PER_PAGE]
-            if not api.stale  # only the leader plans
-        }
-        if plans:
-            await asyncio.wait([plan.request for plan in plans.values()], timeout=PLAN_TIMEOUT_S)
-        return {name: plan.latest for name, plan in plans.items()}
+        sources = [] if api.stale else waiting[:MAX_PLANS_PER_PAGE]  # only the leader plans
 
-    def _ensure_requested(
-        self, api: InProcessApiClient, cluster: ClusterSnapshot, source: SourceRow
-    ) -> _CachedPlan:
+        async def fetch(source: SourceRow) -> tuple[str, PlanResult | None]:
+            async def plan() -> PlanResult:
+                call = PlanSourceCommit(source.name, commit=get_next_commit(source))
+                return PlanResult(await api.call(call))
+
+            return source.name, await self.fetch_plan(cluster, source, "release", plan)
+
+        return dict(await asyncio.gather(*map(fetch, sources)))
+
+    async def fetch_plan(
+        self,
+        cluster: ClusterSnapshot,
+        source: SourceRow,
+        operation: str,
+        request_plan: Callable[[], Awaitable[PlanResult]],
+    ) -> PlanResult | None:
+        """Return the plan of an operation on a source, or None if it is not ready."""
         now_s = asyncio.get_running_loop().time()
         self._plans = {
             key: plan
@@ -91,13 +104,16 @@ class WaitingCommitPlanCache:
         hotfixes = [row for row in cluster.hotfixes if row.source == name]
         gated = source.gated
         gates = gated and [(g.open, gated.traffic) for g in gated.gates if g.gate == "after"]
-        key = (name, cluster.user.id, commit, repr((settings, revisions, hotfixes, gates)))
+        facts = repr((settings, revisions, hotfixes, gates))
+        key = (name, operation, cluster.user.id, commit, facts)
         cached = self._plans.get(key)
         if cached is None or cached.expires_at_s <= now_s:
-            request = asyncio.create_task(_request_plan(api, name, commit))
+            request = asyncio.create_task(_catch_refusal(request_plan))
             previous = cached.latest if cached else None
-            self._plans[key] = _CachedPlan(now_s + PLAN_LIFETIME_S, request, previous)
-        return self._plans[key]
+            cached = _CachedPlan(now_s + PLAN_LIFETIME_S, request, previous)
+            self._plans[key] = cached
+        await asyncio.wait([cached.request], timeout=PLAN_TIMEOUT_S)
+        return cached.latest
 
 
 def get_next_commit(source: SourceRow) -> str:
@@ -106,9 +122,9 @@ def get_next_commit(source: SourceRow) -> str:
     return waiting.commit if waiting else source.head
 
 
-async def _request_plan(api: InProcessApiClient, source: str, commit: str) -> PlanResult:
+async def _catch_refusal(request_plan: Callable[[], Awaitable[PlanResult]]) -> PlanResult:
     try:
-        return PlanResult(await api.call(PlanSourceCommit(source, commit=commit)))
+        return await request_plan()
     except ApiResponseError as error:
         sentences = map(capitalize_and_add_period, filter(None, (error.what, error.hint)))
         return PlanResult(None, " ".join(sentences))

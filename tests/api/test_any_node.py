@@ -222,7 +222,11 @@ async def test_odd_header_values_cause_no_internal_error(
 
 async def test_theme_form_never_redirects_to_another_site(two_nodes: ApiTestCluster) -> None:
     browser = two_nodes.client(token=None)
-    for referer, location in (("http://a/nodes", "/nodes"), ("http://a//b.test/", "/b.test/")):
+    for referer, location in (
+        ("http://a/nodes", "/nodes"),
+        ("http://a/logs?grep=x", "/logs?grep=x"),
+        ("http://a//b.test/", "/b.test/"),
+    ):
         response = await browser.post(
             "/you", headers={**same_origin_headers(browser), "referer": referer}
         )

@@ -218,6 +218,7 @@ FORMS = {
     "/sources/{source}/withdraw/fffffff": "approve",
     "/sources/{source}/release/fffffff": "approve",
     "/sources/{source}/resolve/{web}/d-0/fffffff": "approve",
+    "/sources/{source}/discard/{web}/fffffff": "change",
     "/sources/{source}/suspend": "never",
     "/nodes/node-1/drain": "never",
     "/nodes/node-1/undrain": "never",
@@ -509,7 +510,8 @@ async def test_web_ui_offers_and_admits_only_what_one_grant_covers(
             )
             before = projects.ledger.state
             admitted = await is_admitted(projects, browser, request)
-            if form.endswith(("/resume", "/forget")):  # a stale page is refused first
+            # A stale page is refused first.
+            if form.endswith(("/resume", "/forget")) or "/discard/" in form:
                 assert projects.ledger.state is before
             elif admitted != kind.has(right, source):
                 wrong.append(path)

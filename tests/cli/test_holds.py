@@ -6,6 +6,7 @@ import pytest
 
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm.state_records import DeployTrigger, SourceDeployHold
+from reconciler.plan.obstacle_json import ObstacleRow
 from tests.api.cluster import ApiTestCluster
 from tests.api.conftest import empty_cluster, fast_key_derivation
 from tests.cli.conftest import CliRunner
@@ -64,6 +65,7 @@ async def test_web_ui_says_that_a_release_deploys_the_head(cluster: ApiTestClust
         DeployTrigger(kind="rollback"),
         SourceDeployHold(source="shop", services=("web",)),
     )
+    cluster.nodes[0].deploys.planned_obstacles = (ObstacleRow("hold", "held", ""),)
     page = await (await sign_in(cluster)).get("/sources")
     assert "This ends the hold" in page.text
     assert "Release bbbbbbb to shop" in page.text

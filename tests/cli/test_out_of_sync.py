@@ -6,6 +6,7 @@ import json
 
 from reconciler.api.types.rows import RollbackServiceRequest
 from reconciler.fsm.state_records import DeployTrigger, SourceDeployHold
+from reconciler.plan.obstacle_json import ObstacleRow
 from reconciler.ui.form_actions import build_form_call
 from tests.api.cluster import ApiTestCluster
 from tests.cli.conftest import CliRunner
@@ -47,6 +48,7 @@ async def test_web_ui_offers_the_hold_and_shows_it(cluster: ApiTestCluster) -> N
         DeployTrigger(kind="rollback", author="ada"),
         SourceDeployHold(source="shop", by="ada", services=("web",)),
     )
+    cluster.nodes[0].deploys.planned_obstacles = (ObstacleRow("hold", "held", ""),)
     page = (await browser.get("/sources")).text
     assert "ada rolled back web" in page
     assert "/sources/shop/release/" in page

@@ -68,3 +68,30 @@ def test_same_form_acts_from_a_second_tab_but_not_for_a_double_click(tmp_path: P
         assert stack.user.submit(second, replicas="2").headers["location"] != clicks[0]
         stack.settle()
         assert stack.reader.get_json("/v1/services/blog")["replicas"]["healthy"] == 2
+
+
+def test_discard_ends_only_the_change_that_its_page_showed(tmp_path: Path) -> None:
+    with running_stack(tmp_path) as stack:
+        assert stack.run("mill scale blog=2").code == 0
+        outdated = find_form(stack.user.open_page("/services/blog"), "/discard/")
+        stack.edit("fix", "blog")
+        assert stack.run("mill deploy").code == 0
+        stack.settle()
+        assert stack.user.submit(outdated).status_code == 409
+        assert stack.is_serving("blog", "fix")
+        form = find_form(stack.user.open_page("/sources/prod"), "/discard/")
+        assert "“v1” in place of the hotfix of blog" in form.text
+        assert stack.user.submit(form).headers["location"].startswith("/deploys/d-")
+        stack.settle()
+        assert stack.list_serving("blog") == {frozenset({"v1"})}
+
+
+def test_service_at_zero_can_be_scaled_up(tmp_path: Path) -> None:
+    with running_stack(tmp_path) as stack:
+        assert stack.run("mill scale blog=0").code == 0
+        stack.settle()
+        page = stack.user.open_page("/services/blog")
+        assert not find_form(page, "/restart")
+        assert stack.user.submit(find_form(page, "/scale")).status_code == 303
+        stack.settle()
+        assert stack.is_serving("blog", "v1")

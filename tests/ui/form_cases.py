@@ -241,6 +241,14 @@ class FormCluster:
                 lambda s: s.deploys[hotfix].resolutions,
                 move_head,
             ),
+            FormCase(
+                "/sources/website/discard",
+                DEPLOY,
+                lambda _: (
+                    [options.discards for _, options in self.node.sources.synced] == [("site",)]
+                ),
+                lambda: propose(c.RemoveSource("website")),
+            ),
             FormCase("/sources/prod/withdraw", ADMIN, has_withdrawn_only_first, approve_second),
             FormCase(
                 "/tasks/prune-photos/unpause",

@@ -363,3 +363,44 @@ async def test_rollback_button_is_on_the_first_screen_of_a_phone(
         return float(bottom_px)
 
     assert 0 < await asyncio.to_thread(locate_button) < 700
+
+
+MEASURE_CONFIRMATIONS_JS = """[...document.querySelectorAll(".action")].flatMap(action => {
+    document.querySelectorAll(".fold").forEach(fold => fold.open = true);
+    action.open = true;
+    const form = action.querySelector("form"), { left, right } = form.getBoundingClientRect();
+    const fits = left >= 0 && right <= screenWidth && form.scrollWidth <= form.clientWidth;
+    return fits ? [] : [form.getAttribute("action")];
+})"""
+
+
+@MODULE_EVENT_LOOP
+async def test_confirmations_with_long_values_fit_a_phone_and_a_laptop(
+    admission_cluster: AdmissionCluster,  # noqa: F811
+    chromium: BrowserTab,
+) -> None:
+    await SamplePipeline(admission_cluster).populate()
+    for value in ("a", "b"):
+        variable = f'{"LONG_NAME_" * 6} = "https://example.com/{value * 90}"'
+        manifest = f'service "web" {{ image = "web:1"; memory = "64M"; env {{ {variable} }} }}'
+        response = await admission_cluster.deploy(manifest)
+        assert response.status_code == 202, response.text
+    base = admission_cluster.cluster.nodes[0].url
+    login_path = (await admission_cluster.api.post("/v1/session")).json()["path"]
+
+    def list_overflows() -> list[str]:
+        overflows = []
+        chromium.navigate(base + login_path)
+        for width in (360, 1280):
+            chromium.set_viewport(width, 800)
+            for path in ("/services/web", "/sources/website", "/volumes", "/nodes", "/tasks"):
+                chromium.navigate(base + path)
+                assert path != "/services/web" or "a" * 90 in chromium.evaluate("main.textContent")
+                forms = chromium.evaluate(
+                    MEASURE_CONFIRMATIONS_JS.replace("screenWidth", str(width))
+                )
+                overflows += [f"{form} at {width}" for form in forms]
+        chromium.reset()
+        return overflows
+
+    assert await asyncio.to_thread(list_overflows) == []

@@ -262,3 +262,20 @@ async def test_unconfirmed_form_or_one_that_cannot_be_checked_changes_nothing(
         )
         assert (response.status_code, message in response.text) == (status, True), response.text
     assert replace(cluster.nodes[0].state, index=before.index) == before
+
+
+@pytest.mark.slow
+@MODULE_EVENT_LOOP
+async def test_earlier_backup_can_be_restored(
+    admission_cluster: AdmissionCluster,  # noqa: F811
+) -> None:
+    world = FormCluster(admission_cluster)
+    await world.prepare_calm_day()
+    await world.back_up_again()
+    client = await sign_in(admission_cluster.cluster)
+    page = (await client.get("/volumes")).text
+    offered = re.findall(r'/volumes/db/restore".*?name="expected" value="(.*?)"', page)
+    assert set(offered) == {item.id for item in world.node.state.backups["db"].snapshots}
+    form = {"typed": "db", "expected": offered[-1]}
+    await client.post("/volumes/db/restore", data=form, headers=same_origin_headers(client))
+    assert world.node.state.backups["db"].job.snapshot == offered[-1] != "newer"

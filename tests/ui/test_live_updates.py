@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from reconciler.api.types.rows import LogRow
+from reconciler.fsm import commands as c
 from tests.api.cluster import ApiTestCluster
 from tests.ui.browser import BrowserTab
 from tests.ui.conftest import record_failed_deploy, start_concurrent_deploy
@@ -176,3 +177,27 @@ async def test_rehearsal_keeps_the_choices_of_the_rollback_form(
     await live.wait_until(f"!window.old && {form}?.checkVisibility()")
     assert await live.evaluate(f"[{form}.hold.checked, {form}.reason.value]") == [False, "slow"]
     assert "--hold" not in await live.evaluate(f"{form}.querySelector('.submit-row').innerText")
+
+
+async def test_open_task_list_shows_a_killed_run_as_stopped(
+    cluster: ApiTestCluster, live: LivePage
+) -> None:
+    await live.populate()
+    await live.open("/tasks")
+    node = cluster.nodes[0]
+    spec_hash = node.state.tasks["stock"].spec_hash
+    for command in (
+        c.StartRun(
+            run="stock-x",
+            name="stock",
+            spec_hash=spec_hash,
+            digest="sha256:1",
+            node="node-2",
+            cause="manual",
+        ),
+        c.SetRunStatus(run="stock-x", status="running", was="pending"),
+        c.SetRunStatus(run="stock-x", status="stopping", was="running", reason="stopped by ada"),
+        c.SetRunStatus(run="stock-x", status="stopped", was="stopping"),
+    ):
+        await node.ledger.propose_command(command)
+    await live.wait_until("/Last run stopped.*stopped by ada/.test(main.innerText)")

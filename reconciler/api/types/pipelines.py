@@ -22,6 +22,12 @@ class PipelineCommitRow(msgspec.Struct, frozen=True, kw_only=True):
     author: str = ""
 
 
+class RestoredCommitRow(PipelineCommitRow, frozen=True, kw_only=True):
+    """The commit that a service runs after its own rollback."""
+
+    service: str
+
+
 class PipelineGateRow(msgspec.Struct, frozen=True, kw_only=True):
     """A gate of a stage. It is `idle` if no commit waits, or it has not judged that commit."""
 
@@ -82,6 +88,10 @@ class StageRow(msgspec.Struct, frozen=True, kw_only=True):
     waiting: PipelineCommitRow | UnsetType = UNSET
     rollback: StageRollbackRow | UnsetType = UNSET
     next_step: NextStepRow | UnsetType = UNSET
+    restored: tuple[RestoredCommitRow, ...] = ()
+    """The commit of each service that was rolled back by itself, and so does not run `live`."""
+    is_live_replaced: bool = False
+    """True if all services of the source are in `restored`."""
 
 
 class PipelineRow(msgspec.Struct, frozen=True, kw_only=True):

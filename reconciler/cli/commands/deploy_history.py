@@ -178,6 +178,8 @@ def _format_changed_services(record: DeployRecord) -> str:
 
 
 def _format_deploy_details(record: DeployRecord) -> list[str]:
+    from reconciler.api.status_display import list_outages
+
     deploy_origin = record.origin
     output = [
         f"{record.id}: {describe_deploy_state(record)} ({format_seconds(record.elapsed)})",
@@ -192,6 +194,7 @@ def _format_deploy_details(record: DeployRecord) -> list[str]:
         [f"  subject   {sanitize_line(deploy_origin.subject)}"] if deploy_origin.subject else []
     )
     output += [f"  reason    {sanitize_line(record.reason)}"] if record.reason else []
+    output += [f"  impact    {sanitize_line(outage)}" for outage in list_outages(record)]
     output += [f"  warning   {sanitize_line(warning)}" for warning in record.warnings or ()]
     output += [f"  reverted by {record.reverted_by}"] if record.reverted_by else []
     if record.rolled_back_by and not record.reverted_by:

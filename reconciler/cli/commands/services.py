@@ -159,6 +159,8 @@ def list_routes(settings: CliSettings, project: str | None) -> None:
 
 
 def _format_routes(response: RouteList, settings: CliSettings) -> list[str]:
+    from reconciler.api.status_display import describe_certificate
+
     rows: list[tuple[str, ...]] = [
         (row.host, row.path, row.service, format_route_address(row)) for row in response.routes
     ]
@@ -168,7 +170,7 @@ def _format_routes(response: RouteList, settings: CliSettings) -> list[str]:
     ):
         headers = (*headers, "CERTIFICATE")
         rows = [
-            (*row, _format_certificate(route))
+            (*row, describe_certificate(route))
             for row, route in zip(rows, response.routes, strict=True)
         ]
     if any(map(_describe_diverted_traffic, response.routes)):
@@ -207,24 +209,6 @@ def _describe_diverted_traffic(route: RouteRow) -> str:
     return ", ".join(f"{percent}% to {name}" for name, percent in (route.split or {}).items())
 
 
-def _format_certificate(route: RouteRow) -> str:
-    """Format the origin and expiry date of a route's certificate."""
-    expires_at = route.certificate_ends
-    if route.certificate_by:
-        return (
-            f"{route.certificate_by}, until {expires_at[:10]}"
-            if expires_at
-            else route.certificate_by
-        )
-    if not route.certificate:
-        return route.certificate_error or "cluster CA"
-    return (
-        f"{route.certificate}, until {expires_at[:10]}"
-        if expires_at
-        else f"{route.certificate}: not served"
-    )
-
-
 def _show_service(settings: CliSettings, name: str) -> None:
     response, raw = send_call(settings, ShowService(name))
     if settings.json:
@@ -252,9 +236,10 @@ def _format_service_details(service: ServiceResponse, last: DeployRecord | None)
     commit = (
         f'{service.commit[:SHORT_COMMIT_CHARS]} "{service.subject}", ' if service.commit else ""
     )
+    health = f"{service.replicas.healthy} of {service.replicas.desired} healthy"
     output = [
         f"{sanitize_line(service.name)}: {sanitize_line(commit + service.image)}, "
-        f"{service.replicas.healthy} of {service.replicas.desired} healthy",
+        + ("stopped" if service.is_stopped else health),
         f"  owner        {sanitize_line(format_workload_owner(service))}",
     ]
     output += [f"  waiting      {sanitize_line(service.waiting)}"] if service.waiting else []

@@ -238,6 +238,6 @@ def format_service_table_row(row: ServiceRow) -> tuple[str, ...]:
         row.name,
         row.image,
         str(row.revision or "-"),
-        f"{row.replicas.healthy}/{row.replicas.desired}",
+        "stopped" if row.is_stopped else f"{row.replicas.healthy}/{row.replicas.desired}",
         format_workload_owner(row),
     )

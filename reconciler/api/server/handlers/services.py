@@ -29,6 +29,7 @@ from reconciler.errors import NotFound
 from reconciler.fsm.state import State, sort_allocations_by_id
 from reconciler.fsm.state_records import ENDED_STATUSES, Revision, Service
 from reconciler.language.service_and_task_blocks import render_spec_fields
+from reconciler.language.spec import ServiceSpec
 from reconciler.plan.diff import truncate_and_append_hash
 from reconciler.plan.plan_json import format_pinned_image
 from reconciler.plan.releases.rollback_targets import find_previous_revision
@@ -84,7 +85,13 @@ async def show_service(ctx: RequestContext, call: calls.ShowService) -> ServiceR
         ports=build_listen_port_rows(state, ctx.server_dependencies.ports, name) or UNSET,
         waiting=_describe_waiting_reason(state, name) or UNSET,
         rollback_to=previous.number if previous else UNSET,
+        strategy=_get_strategy(spec) if spec else UNSET,
     )
+
+
+def _get_strategy(spec: ServiceSpec) -> str:
+    is_implied = spec.strategy == "auto" and spec.stops_old_before_starting_new
+    return "recreate" if is_implied or spec.forbids_concurrent_containers else spec.strategy
 
 
 def _describe_waiting_reason(state: State, name: str) -> str:

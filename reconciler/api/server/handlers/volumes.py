@@ -161,6 +161,10 @@ def _iter_backup_rows(state: State, name: str, backups: VolumeBackups) -> Iterat
             fault=snapshot.fault,
             other_lineage=snapshot.is_other_lineage,
             unpaused=snapshot.is_unpaused,
+            restore_warnings=(
+                *warn_about_secrets_newer_than_backup(state, name, snapshot.id),
+                *warn_about_migrations_newer_than_data(state, name, snapshot.id),
+            ),
             upgrades=tuple(
                 BackupUpgradeRow(service, record.old_image, dict(record.revisions)[service].number)
                 for service, record in sorted(upgrades.get(snapshot.id, {}).items())

@@ -15,6 +15,7 @@ from reconciler.fsm.state_records import Deploy, DeployTrigger
 from reconciler.plan.releases.change_history import list_unaffected_workloads
 from reconciler.plan.releases.watch_scope import is_covered
 from reconciler.plan.releases.watch_tracker import CommitWatch
+from reconciler.plan.serving import is_healthy_and_released
 
 
 def build_deploy_record(
@@ -24,6 +25,7 @@ def build_deploy_record(
     end_ms = deploy.ended_ms if deploy.is_finished else max(now_ms, deploy.started_ms)
     unbuilt = _unbuilt_workloads(deploy)
     failed_service = deploy.failure.service if deploy.failure else ""
+    down = _list_stopped_services(deploy)
     return DeployRecord(
         id=deploy.id,
         outcome=deploy.outcome,
@@ -54,6 +56,15 @@ def build_deploy_record(
         if deploy.origin.kind == "scale" and deploy.changes and deploy.changes[0].action == "update"
         else UNSET,
         unaffected=list_unaffected_workloads(state, deploy) or UNSET,
+        stops_first=tuple(c.service for c in deploy.changes if c.batch and c.action == "update")
+        or UNSET,
+        down=down or UNSET,
+        still_down=tuple(
+            name
+            for name in down
+            if not deploy.is_finished and not _has_healthy_replica(state, name)
+        )
+        or UNSET,
         warnings=deploy.warnings or UNSET,
         secrets=tuple(
             DeployServiceChangeRow(s.name, s.action, s.previous_version, s.version)
@@ -62,6 +73,20 @@ def build_deploy_record(
         )
         or UNSET,
     )
+
+
+def _list_stopped_services(deploy: Deploy) -> tuple[str, ...]:
+    """Return the services that lost all their old containers before a new one had started."""
+    vacated = dict(deploy.vacated)
+    return tuple(
+        change.service
+        for change in deploy.changes
+        if change.service in vacated and 0 < len(change.slots) <= change.batch
+    )
+
+
+def _has_healthy_replica(state: State, service: str) -> bool:
+    return any(map(is_healthy_and_released, state.active_allocs_of_service(service)))
 
 
 def _get_own_watch(deploy: Deploy) -> CommitWatch | None:

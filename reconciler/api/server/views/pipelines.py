@@ -21,12 +21,14 @@ from reconciler.api.types.pipelines import (
     PipelineCommitRow,
     PipelineGateRow,
     PipelineRow,
+    RestoredCommitRow,
     StageHealth,
     StageRollbackRow,
     StageRow,
 )
 from reconciler.api.types.release_gates import GatedCommitRow
 from reconciler.api.types.releases import NextStepRow
+from reconciler.api.types.rows import ServiceRow
 from reconciler.fsm.apply_sources import git_ref_display_name
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Source
@@ -96,12 +98,22 @@ class PipelineRowBuilder:
         step = find_next_step_for_stage(state, source)
         watch = find_watches_of_commits(state, name).get(span.live)
         candidates = dict.fromkeys((head, waiting.commit if waiting else head))
+        differences = list_differences_from_git(state, source)
+        rolled_back = {item.name for item in differences if item.kind == "rollback"}
+        services = [row for row in self._services if row.owner == name]
+        restored = tuple(
+            RestoredCommitRow(service=row.name, commit=row.commit, subject=row.subject or "")
+            for row in services
+            if row.name in rolled_back and row.commit and row.commit != span.live
+        )
         return StageRow(
             source=name,
             environment=source.environment,
             follows=git_ref_display_name(preview.ref) if preview else source.tags or source.branch,
             status=find_source_status(state, source).status,
-            has_drift=bool(list_differences_from_git(state, source)),
+            has_drift=bool(differences),
+            restored=restored,
+            is_live_replaced=bool(restored) and len(restored) == len(services),
             health=self._health_by_source.get(name, "no_services"),
             live=self._describe_commit(span.live, stages),
             behind=self._count_behind(span) if find_pipeline_head(source, stages)[1] else None,
@@ -187,12 +199,12 @@ class PipelineRowBuilder:
         )
 
     @cached_property
+    def _services(self) -> tuple[ServiceRow, ...]:
+        return build_service_rows(self._state, {})
+
+    @cached_property
     def _health_by_source(self) -> dict[str, StageHealth]:
-        services = [
-            row
-            for row in build_service_rows(self._state, {})
-            if row.revision and row.replicas.desired
-        ]
+        services = [row for row in self._services if row.revision and row.replicas.desired]
         if self._is_stale:
             return {row.owner: "unknown" for row in services}
         troubled = {

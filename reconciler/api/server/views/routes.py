@@ -28,7 +28,9 @@ def live_route_rows(
 ) -> tuple[RouteRow, ...]:
     """Return the routes of all live services, or of one, with this node's ingress address."""
     sites = backend.certificates.list_certificates_with_hosts(state) if backend.certificates else ()
-    rows = build_route_rows(state, backend.ingress, service, sites, backend.https_port)
+    rows = build_route_rows(
+        state, backend.ingress, service, sites, backend.https_port, backend.clock.wall_ms()
+    )
     closed = {
         (route.host, route.path): route.reason
         for node in state.nodes
@@ -48,6 +50,7 @@ def build_route_rows(
     service: str = "",
     sites: Iterable[CertificateWithHosts] = (),
     https_port: int = HTTPS_PORT,
+    now_ms: int = 0,
 ) -> tuple[RouteRow, ...]:
     """Build the rows for the routes of all live services, or of one.
 
@@ -75,6 +78,7 @@ def build_route_rows(
             certificate_ends=responses.format_rfc3339(certificate.not_after_ms)
             if certificate
             else UNSET,
+            certificate_expired=bool(certificate and certificate.not_after_ms <= now_ms) or UNSET,
             certificate_by=ca_display_name(acme_record.directory)
             if site and site.is_acme
             else UNSET,

@@ -1,0 +1,86 @@
+"""Each page says what the CLI says, for every value of each status."""
+
+from __future__ import annotations
+
+from typing import get_args
+
+import pytest
+from msgspec.structs import replace
+
+from reconciler.api.status_display import describe_certificate
+from reconciler.api.types.rows import RouteRow
+from reconciler.cli.commands.tasks import _format_run_result
+from reconciler.cli.deploy_formatting import describe_deploy_state
+from reconciler.fsm.statuses import AllocStatus, DeployOutcome, SourceStatus
+from reconciler.ui import pages, rendering
+from reconciler.ui.alarm_cards import build_alarm_cards
+from reconciler.ui.api_client import InProcessApiClient
+from reconciler.ui.cluster_snapshot import ClusterSnapshot, fetch_cluster_snapshot
+from reconciler.ui.page import PageRequest
+from reconciler.ui.waiting_commit_plans import WaitingCommitPlanCache
+from tests.api.cluster import TOKENS, ApiTestCluster
+from tests.releases.html import parse_html
+from tests.ui.conftest import sign_in
+from tests.ui.sample_cluster import SampleCluster
+
+pytestmark = pytest.mark.slow
+
+
+async def test_pages_and_cli_agree_on_every_status(cluster: ApiTestCluster) -> None:
+    await SampleCluster(cluster).populate()
+    api = InProcessApiClient(
+        cluster.nodes[0].server.api.handle_asgi_connection, TOKENS["admin"], ("127.0.0.1", 0)
+    )
+    sample = await fetch_cluster_snapshot(api, cluster.clock.wall_ms(), "/", lambda _: False)
+
+    async def read(path: str, state: ClusterSnapshot) -> str:
+        request = PageRequest(path, {}, live=True)
+        cards = build_alarm_cards(state)
+        page = await pages.load_page(api, state, cards, request, WaitingCommitPlanCache())
+        html = rendering.render_page(
+            page, state, cards, request, theme="", form_result=None, rehearsal=None
+        )
+        return parse_html(html[html.index("<main") :]).text.lower()
+
+    task = next(task for task in sample.tasks if task.last)
+    for status in get_args(AllocStatus):
+        for exit_code, is_unknown in ((0, False), (None, False), (None, True)):
+            run = replace(
+                task.last, status=status, exit_code=exit_code, unknown=is_unknown, reason=""
+            )
+            text = await read("/tasks", replace(sample, tasks=(replace(task, last=run),)))
+            word = {"ok": "succeeded"}.get(_format_run_result(run), _format_run_result(run))
+            assert f"last run {word}" in text.replace("run:", "run")
+
+    for outcome in get_args(DeployOutcome):
+        deploy = replace(sample.deploys[0], outcome=outcome)
+        text = await read(f"/deploys/{deploy.id}", replace(sample, deploys=(deploy,)))
+        word = describe_deploy_state(deploy)
+        assert {"running": "no containers have started"}.get(word, word) in text
+
+    for status in get_args(SourceStatus):
+        source = replace(sample.sources[0], status=status)
+        text = await read(f"/sources/{source.name}", replace(sample, sources=(source,)))
+        assert {"failing": "sync failed", "gated": "at the gates"}.get(status, status) in text
+
+    plain = RouteRow(host="own.example.com", path="/", service="site", url="/", address="")
+    own = replace(plain, certificate="own")
+    for route, words in (
+        (plain, "cluster ca"),
+        (own, "own: not served"),
+        (replace(own, certificate_ends="2999-02-09T00:00:00Z"), "own, until 2999-02-09"),
+        (
+            replace(own, certificate_ends="2001-02-09T00:00:00Z", certificate_expired=True),
+            "own, expired 2001-02-09",
+        ),
+    ):
+        assert describe_certificate(route).lower() == words
+        assert words in await read("/routes", replace(sample, routes=(route,)))
+
+
+async def test_certificate_is_expired_by_the_clock_of_the_cluster(cluster: ApiTestCluster) -> None:
+    await SampleCluster(cluster).populate()
+    for days, is_expired in ((0, False), (400, True)):
+        cluster.clock.advance(days * 86_400)
+        page = (await (await sign_in(cluster)).get("/routes")).text
+        assert ("Certificate expired" in page) == is_expired
