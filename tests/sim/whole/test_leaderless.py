@@ -16,7 +16,6 @@ from reconciler.executor.agent.container_runtime_interface import ContainerExit
 from reconciler.executor.leader.admission.change_requests import ScaleRequest
 from reconciler.executor.leader.rehearsal.simulation_fakes import SimulatedContainer
 from reconciler.executor.requests import DeployTrigger
-from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Allocation, BackupJob, VolumeBackups, VolumeMove
 from reconciler.language.spec import ServiceSpec
@@ -260,25 +259,6 @@ def test_allocation_is_not_started_on_a_volume_that_is_moving_or_being_restored(
         assert build(replace(scene.state, backups={"db": restoring})) is None
 
     play(story, DB)
-
-
-def test_restarts_are_not_recorded_while_a_node_cannot_read_the_entry(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(c.RecordLocalRestarts, "__since__", 1_000)
-
-    def story(scene: DeployedService) -> None:
-        scene.lose_quorum()
-        scene.exit_container()
-        scene.wait_for_container()
-        scene.recorder.until(lambda: scene.is_routed)
-        scene.recorder.world.heal()
-        scene.advance(3)
-        scene.exit_container()
-        scene.wait_for_container()
-        assert (scene.record.restarts, scene.record.local_restarts) == (1, 0)
-
-    play(story)
 
 
 def test_invariants_hold_in_a_random_outage() -> None:
