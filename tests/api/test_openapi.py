@@ -66,6 +66,7 @@ async def test_openapi_lists_the_accepted_parameters_and_content_types(
         "no_cache",
         "hold",
         "environment",
+        "allow_unsafe",
     }
     content = document["paths"]["/v1/deploy"]["post"]["requestBody"]["content"]
     assert set(content) == {"text/plain", "multipart/form-data", "application/json"}

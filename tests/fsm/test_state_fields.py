@@ -91,7 +91,8 @@ def generate_state(random: Random) -> State:
     deploy = replace(
         deploy, id="d-7", outcome="deployed", origin=origin, secrets=(change,), watch_until_ms=0
     )
-    deploy = replace(deploy, carried_watch=replace(deploy.carried_watch, until_ms=0, joins=""))
+    carried_watch = replace(deploy.carried_watch, until_ms=0, joins="")
+    deploy = replace(deploy, carried_watch=carried_watch, replaced_versions=None)
     assert state.store is not None
     return replace(
         state,
@@ -285,6 +286,7 @@ ACTIONS = {
     "DELETE /v1/volumes/{name}",
     "POST /v1/certificates/{host}/renew",
     "POST /v1/images/prune",
+    "DELETE /v1/repositories/{name}",
     "POST /v1/join",
     "POST /v1/encryption",
     "POST /v1/nodes/{id}/drain",

@@ -142,7 +142,7 @@ async def test_export_of_a_source_changes_only_through_it_until_it_is_removed(
 async def test_environment_and_preview_deploy_no_export(harness: AdmissionHarness) -> None:
     staging = Source(name="stage", url="/s", environment="staging", environment_host="s.test")
     admitted = await deploy_commit(harness, staging, LOKI + WITH_SECRET)
-    assert any("log export out is not deployed" in text for text in admitted.start.warnings)
+    assert not any("log export" in text for text in admitted.start.warnings)
     state = harness.cluster.state
     assert not state.log_exports
     attributes = describe_log(state, "node-1", min(state.allocations))

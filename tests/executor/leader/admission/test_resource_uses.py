@@ -41,6 +41,7 @@ SETTINGS = {
     "sign-on": "the sign-in of the web UI",
 }
 """Each setting, and its name in a refusal."""
+LOGINS = {"password", "previews' password"}
 CREDENTIALS = {"git token", "forge token", "sign-on"}
 PREVIEWS = {"previews' password", "previews' certificate"}
 
@@ -104,7 +105,9 @@ async def restore_in_rollback(harness: AdmissionHarness, setting: str) -> None:
         await shop.push(FROM_FILE + WEB, FILES[value])
     await apply_setting(harness, setting, "api.key")
     request = SourceRollbackRequest("shop", "", ROLLBACK, scopes=limit_to_services("web"))
-    await harness.admission.admit(harness.cluster.state, request)
+    admitted = await harness.admission.admit(harness.cluster.state, request)
+    restores_secret = any(change.changes_value for change in admitted.start.secrets)
+    assert restores_secret == (setting not in LOGINS), "a rollback keeps the live logins"
 
 
 async def delete(harness: AdmissionHarness, setting: str) -> None:
@@ -129,7 +132,7 @@ RULES: dict[Rule, set[str]] = {
     read_as_project_token: {*SETTINGS},
     read_by_project_suffix: {*SETTINGS},
     read_by_environment_suffix: {*SETTINGS},
-    restore_in_rollback: {*SETTINGS},
+    restore_in_rollback: SETTINGS.keys() - LOGINS,
     delete: {*SETTINGS},
     set_as_any_setter: CREDENTIALS,
     set_as_project_token: SETTINGS.keys() - PREVIEWS,
