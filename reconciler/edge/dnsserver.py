@@ -25,6 +25,7 @@ from reconciler.companion.process_directory import (
     limit_file_size,
     notify_parent_ready_and_read_config,
 )
+from reconciler.edge.agent_absence import watch_agent
 from reconciler.edge.dns.control_messages import (
     MAX_FRAME_BYTES,
     BindFailure,
@@ -75,6 +76,7 @@ class DnsServer:
         if initial:
             self._has_zone.set()
         self._lock = lock
+        self._directory = Path(config.folder).absolute()
         self._control_writers: set[asyncio.StreamWriter] = set()
         self._draining_sockets: dict[asyncio.DatagramTransport, socket.socket] = {}
         self._forwarding: set[asyncio.Task[None]] = set()
@@ -107,7 +109,9 @@ class DnsServer:
             )
         for tcp_socket in tcp:
             servers.append(await asyncio.start_server(self._handle_tcp_connection, sock=tcp_socket))
+        agent_watch = asyncio.create_task(watch_agent(self._directory))
         await self._stopped.wait()
+        agent_watch.cancel()
         for server in servers:
             server.close()
         if self._draining:

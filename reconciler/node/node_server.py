@@ -140,6 +140,7 @@ from reconciler.net.drill_isolation import isolate_for_drill
 from reconciler.net.host_uplink_and_routes import SlirpUplink
 from reconciler.node import failed_start_tracking
 from reconciler.node.access_log_pipes import open_access_log_pipes
+from reconciler.node.agent_presence import renew_presence
 from reconciler.node.certificate_renewal import NodeCertificateRenewer, ReloadCertificate
 from reconciler.node.config import NodeConfig
 from reconciler.node.departure import (
@@ -617,6 +618,17 @@ class NodeServer:
                 "volume sizes", self.volumes.measure_and_clean_up_periodically, in_drill=True
             ),
             SupervisedLoop("node certificate", renewal.run, in_drill=True),
+            SupervisedLoop(
+                "presence",
+                partial(
+                    renew_presence,
+                    self.config.name,
+                    Path(self.config.run).absolute(),
+                    (self.data / "identity" / "ca.pem").absolute(),
+                    lambda: edge.served_state,
+                ),
+                in_drill=True,
+            ),
             SupervisedLoop("peer pings", watch_peers, in_drill=True),
             SupervisedLoop(
                 "node addresses",
@@ -1117,6 +1129,7 @@ class NodeServer:
         peers = PeerClient(self.ledger, self.credentials)
         return ApiServerDependencies(
             node=self.config.name,
+            is_ingress_ready=self.departure.is_ingress_ready,
             ledger=self.ledger,
             history=StateHistory(self.replica),
             deploys=self.deploys,

@@ -37,7 +37,7 @@ WITH_RARE_ITEMS = {
 
 WITHOUT_ITEMS = {
     "network repair",
-    *("alarm history", "name servers", "outside", "departure"),
+    *("alarm history", "name servers", "outside", "departure", "presence"),
     *("trim", "token uses", "found", "orphans", "members", "drift", "keys", "undrain"),
     *("oom events", "metrics", "network policy", "containerd", "disk cleanup", "restart records"),
     *("leadership", "node certificate", "peer pings", "node addresses", "ports", "log process"),

@@ -81,6 +81,7 @@ class ApiServerDependencies(msgspec.Struct, frozen=True):
     incidents: IncidentMemory = msgspec.field(default_factory=IncidentMemory)
     get_http_failed_ms: Callable[[], Mapping[str, int] | None] = lambda: None
     get_service_traffic: Callable[[], Mapping[str, ServiceTraffic]] = dict
+    is_ingress_ready: Callable[[], bool] = lambda: False
     peers: PeerClient | None = None
     audit: AuditLog | None = None
     failures: FailureTracker | None = None

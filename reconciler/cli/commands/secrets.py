@@ -94,6 +94,7 @@ def set_secret(
         ),
         lambda response: (
             f"{response.name}: set (version {response.version})"
+            + (f", but {response.warning}" if response.warning else "")
             if new_value is not None
             else f"{response.name}: may be sent to {', '.join(registries)}"
         ),

@@ -15,6 +15,8 @@ from __future__ import annotations
 import re
 from functools import lru_cache
 
+from reconciler.edge.agent_absence import ABSENCE_MARKER_FILE
+
 _SEPARATOR_PATTERN = r"(?:/|\\|%2[Ff]|%5[Cc])"
 _SEPARATOR_RE = re.compile(_SEPARATOR_PATTERN)
 _ESCAPE_RE = re.compile("%[0-9A-Fa-f]{2}")
@@ -234,6 +236,11 @@ local function record_health_poll(handle)
   io.open("HEALTH_POLL_FILE", "w"):close()
 end
 
+local function is_agent_absent()
+  local marker = io.open("ABSENCE_MARKER_FILE")
+  return marker ~= nil and marker:close()
+end
+
 function envoy_on_request(handle)
   local headers = handle:headers()
   local method = headers:get(":method")
@@ -246,7 +253,7 @@ function envoy_on_request(handle)
       return handle:respond({[":status"] = "503", ["content-type"] = "text/plain"}, "starting\n")
     end
     local reason = handle:virtualHost():metadata():get("stale")
-    if reason then
+    if reason or is_agent_absent() then
       local body = reason == "departing" and "departing\n" or "stale\n"
       return handle:respond({[":status"] = "503", ["content-type"] = "text/plain"}, body)
     end
@@ -265,6 +272,7 @@ function envoy_on_request(handle)
 end
 """.replace("HEALTH_PATH", HEALTH_PATH)
     .replace("HEALTH_POLL_FILE", HEALTH_POLL_FILE)
+    .replace("ABSENCE_MARKER_FILE", ABSENCE_MARKER_FILE)
     .replace("HOOKS_PATH", HOOKS_PATH)
     .replace("HOOKS_HOST", HOOKS_HOST)
     .replace("IS_SAFE_METHOD", " or ".join(f'method == "{name}"' for name in SAFE_METHODS))

@@ -50,6 +50,19 @@ async def test_database_is_adopted_before_the_restarted_agent_knows_its_health(
         assert node.runtime.started == [alloc]
 
 
+@pytest.mark.parametrize("answers_pings", [True, False])
+async def test_deploy_names_a_node_without_an_agent_only_if_it_answers_pings(
+    tmp_path: Path, answers_pings: bool
+) -> None:
+    async with virtual_time_world(tmp_path, nodes=2) as w:
+        w.nodes["node-1"].links = LinkReport(reached=("node-2",) if answers_pings else ())
+        await w.nodes["node-2"].down()
+        await w.until(lambda state: state.nodes["node-2"].status == "down")
+        deploy = await w.has_ended(await w.deploy(slow_start_service("web")))
+        events = str(w.ledger.state.deploy_events[deploy.id])
+        assert ("node-2 may still route traffic" in events) == answers_pings
+
+
 @pytest.mark.slow
 async def test_node_that_went_silent_too_is_no_witness_that_another_is_reachable(
     tmp_path: Path,

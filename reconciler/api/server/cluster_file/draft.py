@@ -29,6 +29,7 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.apply_placement import MAX_LABELS_PER_NODE
 from reconciler.fsm.certificate_hosts import certificate_secret_names
 from reconciler.fsm.cluster_file import ClusterSettings
+from reconciler.fsm.source_passwords import list_password_settings
 from reconciler.fsm.state import State
 from reconciler.language.placement_settings import LABEL_HINT, LABEL_RE
 from reconciler.ledger.draft_ledger import DraftLedger
@@ -110,11 +111,17 @@ class SettingsDraft:
         server_context = dataclasses.replace(ctx.server_context, backend=backend)
         self._ctx = replace(ctx, server_context=server_context, is_dry_run=is_dry_run)
         self._file = file
+        self._before = state
         self.endpoints: list[Endpoint] = []
         """The endpoints of the calls so far, whose permissions the caller needs to commit them."""
         self.sources: dict[str, GitSourceResponse] = {}
         self.warnings: list[str] = []
         self.backup_password = ""
+
+    @property
+    def changes_access(self) -> bool:
+        """Whether the passwords or the open paths of environments or previews differ."""
+        return _list_access_settings(self._before) != _list_access_settings(self.ledger.state)
 
     def check_permissions(self) -> None:
         """Raise a 403 error unless the caller could run each command by hand."""
@@ -237,6 +244,11 @@ class SettingsDraft:
         seed = hmac.digest(key, b"backup password " + call.body.location.encode(), "sha512")
         self.backup_password = generate_backup_password(seed)
         return replace(call, body=replace(call.body, password=self.backup_password))
+
+
+def _list_access_settings(state: State) -> list[tuple[object, ...]]:
+    previews = [(name, item.auth, item.auth_except) for name, item in state.previews.items()]
+    return [*list_password_settings(state), *previews]
 
 
 def _guess_attribute(values: Mapping[str, object], error: MillError) -> str:

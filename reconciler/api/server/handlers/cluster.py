@@ -232,7 +232,8 @@ async def handle_readiness_check(
             "readiness check failed: this node does not know of a leader",
             hint="try again in a second",
         )
-    return ReadinessResponse("ready", ctx.server_dependencies.node, leader)
+    backend = ctx.server_dependencies
+    return ReadinessResponse("ready", backend.node, leader, backend.is_ingress_ready())
 
 
 CALLS = bind(

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 from reconciler.api.calls import maintenance as calls
 from reconciler.api.server.bind import bind
+from reconciler.api.server.edge_confirmation import describe_unconfirmed_edges
 from reconciler.api.server.endpoint_definitions import RequestContext
 from reconciler.api.server.scope import require_accessible_service
 from reconciler.api.server.views.services import build_maintenance_row
@@ -15,10 +16,6 @@ from reconciler.errors import Conflict, Unprocessable
 from reconciler.fsm.commands import SetMaintenanceMode
 from reconciler.fsm.state import State
 from reconciler.language.routes import MAX_PAGE_BYTES
-
-EDGE_CONFIRM_TIMEOUT_S = 2.0
-"""A script starts its migration as soon as the call returns, so the call confirms the page. A
-healthy edge needs milliseconds."""
 
 
 async def start_maintenance(
@@ -50,42 +47,22 @@ async def end_maintenance(ctx: RequestContext, call: calls.EndMaintenance) -> Ma
     state = await ctx.read_cluster_state()
     if name in state.services and state.services[name].maintenance is None:
         # Without a log entry, the cluster can still go back to a version that lacks this mode.
-        return _build_response(state, name, [])
+        return _build_response(state, name, "")
     return await _set_mode(ctx, SetMaintenanceMode(name, False, ctx.caller_name))
 
 
 async def _set_mode(ctx: RequestContext, command: SetMaintenanceMode) -> MaintenanceResponse:
     await ctx.server_dependencies.ledger.propose_command(command)
     state = ctx.local_cluster_state
-    return _build_response(state, command.service, await _wait_for_edges(ctx, state.index))
+    return _build_response(state, command.service, await describe_unconfirmed_edges(ctx))
 
 
-async def _wait_for_edges(ctx: RequestContext, index: int) -> list[str]:
-    """Return the nodes whose edge proxy has not confirmed the log up to `index` in time."""
-    agents = ctx.server_dependencies.deploys.agents()
-    if agents is None:  # this node is no longer the leader, so it cannot tell
-        return sorted(ctx.local_cluster_state.nodes)
-
-    def list_lagging_nodes() -> list[str]:
-        return [
-            agent.node
-            for agent in agents.agents_serving_traffic()
-            if agent.edge_index < index or agent.heartbeat.edge_error
-        ]
-
-    await agents.wait_until_or_timeout(EDGE_CONFIRM_TIMEOUT_S, lambda: not list_lagging_nodes())
-    return list_lagging_nodes()
-
-
-def _build_response(state: State, name: str, lagging_nodes: list[str]) -> MaintenanceResponse:
+def _build_response(state: State, name: str, unconfirmed: str) -> MaintenanceResponse:
     service = state.services.get(name)
     mode = service.maintenance if service else None
     warnings = list(_list_open_routes(state, name) if mode else _list_closed_routes(state, name))
-    if lagging_nodes:
-        warnings.append(
-            f"the ingress of {', '.join(lagging_nodes)} has not confirmed the change yet; "
-            "see: mill status"
-        )
+    if unconfirmed:
+        warnings.append(unconfirmed)
     notes = (
         "workers and scheduled tasks keep running",
         f"`watch_errors` sees no requests to {name} meanwhile, so it cannot roll a release back",

@@ -8,6 +8,7 @@ from collections.abc import Collection
 from msgspec.structs import replace
 
 from reconciler.api.server.commit_plans import build_commit_plan_request
+from reconciler.api.server.edge_confirmation import describe_unconfirmed_edges
 from reconciler.api.server.endpoint_definitions import RequestContext
 from reconciler.api.server.handlers.sources.gates import PLAN_TIMEOUT_S
 from reconciler.api.server.lookups import require_source
@@ -37,6 +38,13 @@ async def describe_effect_of_settings(
     ctx: RequestContext, name: str, settings: Collection[str]
 ) -> str:
     """Say whether the changed settings apply now, and otherwise how to apply them."""
+    changes_access = not {"auth", "auth_except"}.isdisjoint(settings)
+    unconfirmed = await describe_unconfirmed_edges(ctx) if changes_access else ""
+    effect = await _describe_effect(ctx, name, settings)
+    return f"{effect}, but {unconfirmed}" if unconfirmed else effect
+
+
+async def _describe_effect(ctx: RequestContext, name: str, settings: Collection[str]) -> str:
     if CONNECTION_SETTINGS.issuperset(settings):
         return "the change applies now"
     if require_source(ctx.local_cluster_state, name).is_suspended:

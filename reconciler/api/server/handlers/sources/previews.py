@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from reconciler.api.calls import sources as calls
 from reconciler.api.server.bind import bind
+from reconciler.api.server.edge_confirmation import describe_unconfirmed_edges
 from reconciler.api.server.endpoint_definitions import RequestContext, parse_bounded_duration_ms
 from reconciler.api.server.handlers.sources.environments import SECRET_PATTERN_RE
 from reconciler.api.server.handlers.sources.passwords import (
@@ -83,7 +84,12 @@ async def set_previews(ctx: RequestContext, call: calls.SetPreviews) -> GitSourc
                 hint=f"use another host, such as *.{source.name}.{other.host}",
             )
     await ctx.server_dependencies.ledger.propose_command(SetPreviews(source.name, previews))
-    return build_git_source_response(ctx, ctx.local_cluster_state, source.name)
+    response = build_git_source_response(ctx, ctx.local_cluster_state, source.name)
+    old = state.previews.get(source.name)
+    changes_access = old and (old.auth, old.auth_except) != (previews.auth, previews.auth_except)
+    if changes_access and (unconfirmed := await describe_unconfirmed_edges(ctx)):
+        return replace(response, outcome=unconfirmed)
+    return response
 
 
 async def disable_previews(ctx: RequestContext, call: calls.DisablePreviews) -> GitSourceResponse:
