@@ -87,6 +87,7 @@ class HeartbeatBuilder(msgspec.Struct, kw_only=True):
     overlap_monitor: NetworkOverlapMonitor
     tunnels: TunnelController
     links: LinkMonitor | None
+    pings: LinkMonitor
     uplink: SlirpUplink
     network_policy: NetworkPolicyController
     port_monitor: PortUsageMonitor
@@ -171,6 +172,7 @@ class HeartbeatBuilder(msgspec.Struct, kw_only=True):
             log_index=self.ledger.state.index,
             leaderless_periods=tuple(self._iter_leaderless_periods()),
             links=self.links.report() if self.links else None,
+            reached=() if self.links else self.pings.report().reached,
             held=self.port_monitor.ports_in_use,
             space=files.space,
             tunnels=self.tunnels.report if self.config.overlay == "vxlan" else None,

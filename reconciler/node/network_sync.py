@@ -172,7 +172,8 @@ async def watch_peer_reachability(
     layout: NodeNetworkLayout,
     edge: EdgeController,
     missed_pings: dict[str, int],
-    links: LinkMonitor | None,
+    links: LinkMonitor,
+    full_size_device: str,
 ) -> None:
     """Route traffic away from unresponsive nodes and close connections to nodes that are down,
     until cancelled. `missed_pings` receives the count for each peer address, and `links` reports
@@ -220,12 +221,11 @@ async def watch_peer_reachability(
                     missed_pings,
                     lambda: counter.count_established() > 0,
                     edge.wait_until_exclusions_published,
-                    full_size_device="uplink" if links else "",
+                    full_size_device=full_size_device,
                     list_upstreams=edge.list_upstreams,
                     set_spared_services=edge.set_spared_services,
                 )
-                if links is not None:
-                    links.pings = monitor
+                links.pings = monitor
                 await monitor.ping_peers_until_cancelled(peers)
         except (MillError, OSError) as error:
             log.warning("peers_not_watched", reason=str(error))

@@ -366,7 +366,8 @@ class NodeServer:
     def _create_network_controllers(self, config: NodeConfig) -> None:
         self.overlap_monitor = NetworkOverlapMonitor(self.layout, self._send_heartbeat_now)
         self._missed_pings: dict[str, int] = {}
-        self.links = LinkMonitor(self.ledger, self.layout) if config.overlay == "vxlan" else None
+        self._pings = LinkMonitor(self.ledger, self.layout)
+        self.links = self._pings if config.overlay == "vxlan" else None
         self.tunnels = TunnelController(
             self.ledger,
             self.layout,
@@ -579,7 +580,13 @@ class NodeServer:
             self.cleanup.replaced_logs,
         )
         watch_peers = partial(
-            watch_peer_reachability, ledger, self.layout, edge, self._missed_pings, self.links
+            watch_peer_reachability,
+            ledger,
+            self.layout,
+            edge,
+            self._missed_pings,
+            self._pings,
+            "uplink" if self.links else "",
         )
         return [
             SupervisedLoop("disk cleanup", self.cleanup.run, in_drill=True),
@@ -905,6 +912,7 @@ class NodeServer:
             overlap_monitor=self.overlap_monitor,
             tunnels=self.tunnels,
             links=self.links,
+            pings=self._pings,
             uplink=self.uplink,
             network_policy=self.network_policy,
             name_servers=self.name_servers,
@@ -1125,11 +1133,14 @@ class NodeServer:
             edge.record_crash(reason)
             raise
 
+    def _is_ingress_ready(self) -> bool:
+        return self.departure.is_ingress_ready()
+
     def _create_api_backend(self, ca_pem: bytes) -> ApiServerDependencies:
         peers = PeerClient(self.ledger, self.credentials)
         return ApiServerDependencies(
             node=self.config.name,
-            is_ingress_ready=self.departure.is_ingress_ready,
+            is_ingress_ready=self._is_ingress_ready,
             ledger=self.ledger,
             history=StateHistory(self.replica),
             deploys=self.deploys,

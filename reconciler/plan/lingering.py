@@ -43,11 +43,6 @@ def may_answer_requests(state: State, alloc: Allocation) -> bool:
     return node is not None and (node.status != "down" or bool(node.reached_by))
 
 
-def list_reachable_down_nodes(state: State) -> list[str]:
-    """Return the nodes that answer pings and may get visitors, but apply no changes."""
-    return [node.name for node in state.nodes.values() if node.status == "down" and node.reached_by]
-
-
 def is_superseded(state: State, alloc: Allocation) -> bool:
     """Return True if a lost replica's service has changed, or its replacement is healthy."""
     spec = state.live_spec(alloc.service)

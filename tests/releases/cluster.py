@@ -172,6 +172,7 @@ class NodeProcess:
     """One run of a node's process."""
 
     def __init__(self, cluster: StoryCluster, peer: PeerConfig) -> None:
+        self.reached: tuple[str, ...] = ()
         self.hung_edge_index = 0
         """If set, the node's Envoy confirms no later routes."""
         self.cluster, self.peer = cluster, peer
@@ -276,6 +277,7 @@ class NodeProcess:
         used = tuple((name, 1) for name in sorted(self.runtime.volumes))
         return Heartbeat(
             rescues=self.runtime.rescues,
+            reached=self.reached,
             at_ms=self.node.clock.wall_ms(),
             edge_index=self.hung_edge_index or self.node.ledger.state.index,
             space=VolumeSpaceReport(folder="volumes", free_bytes=10**12, used=used),

@@ -52,6 +52,21 @@ def add_service_by_hand(stack: Stack) -> None:
     (stack.checkout / "extra.mill").unlink()
 
 
+def test_change_of_access_names_a_node_that_answers_pings_without_its_agent(stack: Stack) -> None:
+    cluster = stack.cluster
+    assert "not confirmed" not in stack.user.read("mill git set staging --auth-except /a/")
+    away = next(
+        name
+        for name, process in cluster.processes.items()
+        if name != cluster.log.leader and str(process.peer.api_port) not in cluster.follower_url
+    )
+    cluster.processes[cluster.log.leader].reached = (away,)
+    cluster.power_off(away)
+    cluster.wait(20)
+    output = stack.user.read("mill git set staging --auth-except /b/")
+    assert f"the ingress of {away} has not confirmed the change" in output
+
+
 def test_no_release_opens_staging_and_production_stays_public(stack: Stack) -> None:
     assert "password   from secret team" in stack.user.read("mill git show staging")
     assert "secret team, except for" in stack.user.open_page("/sources/staging").text

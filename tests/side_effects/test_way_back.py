@@ -299,6 +299,16 @@ def test_rebuild_keeps_the_way_back(repo: Monorepo, tmp_path: Path) -> None:
     assert replay_in_release(tmp_path, LAST_RELEASE_COMMIT, repo.cluster, repo.state) == []
 
 
+def test_last_resort_keeps_the_way_back(tmp_path: Path) -> None:
+    with running_site(tmp_path) as site:
+        (old,) = site.list_routed()
+        site.stack.cluster.power_off(site.state.allocations[old].node)
+        site.wait(40)
+        state = site.state
+    assert state.allocations[old].linger_phase == "drained"
+    assert replay_in_release(tmp_path, LAST_RELEASE_COMMIT, site.stack.cluster, state) == []
+
+
 def test_incidents_keep_the_way_back(tmp_path: Path) -> None:
     with running_site(tmp_path, "standby = false") as site:
         site.behaviours["v1"] = BUSY

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from reconciler.api.server.endpoint_definitions import RequestContext
+from reconciler.executor.leader.nodes.status_commands import list_nodes_without_agent
 from reconciler.ledger.draft_ledger import DraftLedger
-from reconciler.plan.lingering import list_reachable_down_nodes
 
 EDGE_CONFIRM_TIMEOUT_S = 2.0
 """A script relies on the change as soon as the call returns, so the call confirms it. A healthy
@@ -34,4 +34,6 @@ async def _wait_for_edges(ctx: RequestContext, index: int) -> list[str]:
         ]
 
     await agents.wait_until_or_timeout(EDGE_CONFIRM_TIMEOUT_S, lambda: not list_lagging_nodes())
-    return sorted({*list_lagging_nodes(), *list_reachable_down_nodes(ctx.local_cluster_state)})
+    return sorted(
+        {*list_lagging_nodes(), *list_nodes_without_agent(ctx.local_cluster_state, agents)}
+    )

@@ -8,12 +8,7 @@ from reconciler.fsm.allocation_index import find_allocs_of_services
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Allocation, LingerPhase
 from reconciler.language.spec import DEFAULT_STOP_TIMEOUT_MS
-from reconciler.plan.lingering import (
-    is_superseded,
-    may_answer_requests,
-    may_finish_requests,
-    select_ids_in_the_way,
-)
+from reconciler.plan.lingering import is_superseded, may_finish_requests, select_ids_in_the_way
 
 
 def build_phase_command(alloc: Allocation, phase: LingerPhase) -> c.SetAllocStatus:
@@ -73,7 +68,5 @@ def _select_phase(
         has_failed = agent and (report is None or report.phase != "running" or report.refuses)
         is_over = has_failed or is_in_the_way or is_superseded(state, alloc)
         return "draining" if is_over else "serving"
-    if not may_answer_requests(state, alloc):
-        return ""
     # The edge of a node that returns has sent requests to the replica until now.
     return "draining" if agent else alloc.linger_phase
