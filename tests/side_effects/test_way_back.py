@@ -300,7 +300,7 @@ def test_rebuild_keeps_the_way_back(repo: Monorepo, tmp_path: Path) -> None:
 
 
 def test_last_resort_keeps_the_way_back(tmp_path: Path) -> None:
-    with running_site(tmp_path) as site:
+    with running_site(tmp_path, "standby = false") as site:
         (old,) = site.list_routed()
         site.stack.cluster.power_off(site.state.allocations[old].node)
         site.wait(40)
