@@ -41,7 +41,6 @@ SETTINGS = {
     "sign-on": "the sign-in of the web UI",
 }
 """Each setting, and its name in a refusal."""
-LOGINS = {"password", "previews' password"}
 CREDENTIALS = {"git token", "forge token", "sign-on"}
 PREVIEWS = {"previews' password", "previews' certificate"}
 
@@ -105,9 +104,7 @@ async def restore_in_rollback(harness: AdmissionHarness, setting: str) -> None:
         await shop.push(FROM_FILE + WEB, FILES[value])
     await apply_setting(harness, setting, "api.key")
     request = SourceRollbackRequest("shop", "", ROLLBACK, scopes=limit_to_services("web"))
-    admitted = await harness.admission.admit(harness.cluster.state, request)
-    restores_secret = any(change.changes_value for change in admitted.start.secrets)
-    assert restores_secret == (setting not in LOGINS), "a rollback keeps the live logins"
+    await harness.admission.admit(harness.cluster.state, request)
 
 
 async def delete(harness: AdmissionHarness, setting: str) -> None:
@@ -132,7 +129,7 @@ RULES: dict[Rule, set[str]] = {
     read_as_project_token: {*SETTINGS},
     read_by_project_suffix: {*SETTINGS},
     read_by_environment_suffix: {*SETTINGS},
-    restore_in_rollback: SETTINGS.keys() - LOGINS,
+    restore_in_rollback: {*SETTINGS},
     delete: {*SETTINGS},
     set_as_any_setter: CREDENTIALS,
     set_as_project_token: SETTINGS.keys() - PREVIEWS,
@@ -153,6 +150,8 @@ async def test_rule_protects_the_secrets_of_its_settings(
     refusal = f"{caught.value} {getattr(caught.value, 'problems', '')}"
     if rule is read_as_project_token:
         assert "does not belong to project shop" in refusal
+    elif rule is restore_in_rollback and setting.endswith("password"):
+        assert "access rules, which a rollback keeps" in refusal
     elif not isinstance(caught.value, ForbiddenError):
         assert SETTINGS[setting] in refusal
 
