@@ -151,7 +151,10 @@ def test_author_and_colleagues_see_what_a_hotfix_changes(
         assert "runs the task migrate" in output
     assert f"any commit after {shop.live[:7]} that changes web, worker, migrate" in outputs[-1]
 
-    page = shop.admin.open_page("/sources/prod").text
+    main = shop.admin.open_page("/sources/prod")
+    (discard,) = (f for f in main.find_all("form") if "/discard/" in f.attributes["action"])
+    assert all(name in discard.text for name in (*files, "env.POOL"))
+    page = main.text.replace(discard.text, "")
     assert page.count("Next step") == 1
     before, rollback_row, after = page.partition("Next step")[0].partition("web: env.POOL")
     assert rollback_row, "the rollback's form names the setting that it would undo"
