@@ -1131,6 +1131,8 @@ class Deploy(ImmutableRecord, frozen=True, kw_only=True):
     missing_hotfixes: tuple[MissingHotfix, ...] = ignorable_by_older_nodes(())
     resolutions: tuple[HotfixResolution, ...] = added_in_format(15, ())
     watched_workers: tuple[WatchedWorker, ...] = ignorable_by_older_nodes(())
+    skips_bake: bool = ignorable_by_older_nodes(False)
+    """It is a rollback to a version since which no migration has run."""
     unhealthy_at_start: tuple[str, ...] = ignorable_by_older_nodes(())
     """The updated services whose old version was failing its probes when the deploy began."""
     worker_excuses: WorkerExcuses | None = ignorable_by_older_nodes(None)

@@ -17,6 +17,7 @@ sources and their commits, and `cluster_file` compares the cluster's own setting
 | What is reserved or locked? | `resource_reservations` |
 | What is wrong with a placement? | `placement_constraints`, `replica_spread` |
 | In which order are replicas replaced? | `rollout_strategy`, `stop_first`, `worker_order` |
+| How long must new replicas stay healthy? | `bake` |
 | What waits for what? | `dependency_order`, `migrations_and_dumps` |
 | How long may a start or a stop take? | `first_starts`, `alloc_stops` |
 | Does a replica serve, and how is it probed? | `serving`, `probe_hosts`, `lingering` |

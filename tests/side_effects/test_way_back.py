@@ -51,6 +51,7 @@ IGNORED_FACTS = (
     "unhealthy_routing",
     "linger_phase",
     "unhealthy_at_start",
+    "skips_bake",
     "replaced_versions",
     "upgrades",
     "tolerated_image_volumes",
