@@ -166,6 +166,7 @@ nav:
       - troubleshooting/failures.md
       - troubleshooting/disaster-recovery.md
   - Reference:
+      - Defaults: reference/defaults.md
       - Limits: reference/limits.md
       - Manifest language: reference/language.md
       - Commands: reference/commands.md
