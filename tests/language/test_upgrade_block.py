@@ -16,7 +16,7 @@ def read_app(block: str, top: str = "") -> ManifestReadResult:
         f"""{top}
 service "app" {{
   image = "app:1"
-  volume "files" {{ path = "/a"; size = "1G"; backup {{ }} }}
+  volume "files" {{ path = "/a"; size = "1G"; backup {{ keep = 7 }} }}
   volume "cache" {{ path = "/b"; size = "1G" }}
   volume "scratch" {{ path = "/c"; ephemeral = true }}
   {block}

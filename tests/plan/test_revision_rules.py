@@ -190,7 +190,7 @@ def test_each_version_of_the_containers_counts_once():
 )
 def test_newest_good_release_of_earlier_containers_is_retained(steps, live, expected):
     history = find_release_history(make_history(steps), "prod")
-    retained = retention._iter_releases_with_other_containers(history, history.releases[live])
+    retained = retention.iter_releases_with_other_containers(history, history.releases[live])
     assert [release.id for release in retained] == expected
 
 
@@ -198,7 +198,7 @@ def test_release_whose_spec_was_pruned_is_not_retained():
     history = find_release_history(
         replace(STATE, specs={k: v for k, v in STATE.specs.items() if k != OLD.spec_hash}), "prod"
     )
-    assert not list(retention._iter_releases_with_other_containers(history, history.live))
+    assert not list(retention.iter_releases_with_other_containers(history, history.live))
 
 
 COMMITTED = get_version(STATE, OLD)

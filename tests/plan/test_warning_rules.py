@@ -67,7 +67,8 @@ def test_rollback_warns_if_it_changes_no_container_or_removes_a_host(
     web = replace(state.services["web"], revisions=revisions)
     specs = state.specs | {"earlier": replace(state.spec_of_revision(OLD), routes=(route,))}
     state = replace(state, specs=specs, services={"web": web})
-    warning = "".join(advise_on_kept_routes(state, {"web": web.find_revision(target)}, hold=hold))
+    targets = {"web": web.find_revision(target)}
+    warning = "".join(advise_on_kept_routes(state, targets, {}, hold=hold))
     if expected is None:
         assert not warning
     else:

@@ -47,8 +47,9 @@ async def play(shop: Shop, story: str) -> str:
                 failure = DeployFailure(reason=step, has_external_cause=step == "outage")
                 cluster.submit(c.RollBackDeploy(deploy, failure))
                 cluster.submit(c.EndRollback(deploy, "rolled_back"))
-            case "hotfix" | "manual":
-                text = text.replace('user = "0"', f'user = "{number}"')
+            case "hotfix" | "manual" | "unwatched":
+                watch = "\nwatch = false" if step == "unwatched" else ""
+                text = text.replace('user = "0"', f'user = "{number}"{watch}')
                 await shop.harness.deploy(text)
             case "restart":
                 origin = DeployTrigger(kind="restart")
@@ -93,7 +94,9 @@ ROWS = {
     "origin of no awaited version": ("*both web stage both:8", False, False),
     "release that too many have followed": ("both stage *both both:13", False, False),
     "fifth manual version": ("*manual manual:4 restart:6", False, True),
-    "sixth manual version": ("*manual manual:5", False, False),
+    "sixth manual version": ("*manual manual:4 unwatched", False, False),
+    "sixth manual version while a watch may revert one": ("*manual manual:5", False, True),
+    "seventh manual version": ("*manual manual:6", False, False),
 }
 
 
