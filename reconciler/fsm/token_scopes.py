@@ -101,7 +101,8 @@ def covers_everything(scopes: Iterable[Scope]) -> bool:
 
 
 def has_grants(scopes: Iterable[Scope]) -> bool:
-    return any(scope.kind == "grant" for scope in scopes)
+    # Every request asks this twice, and most come from an unlimited token.
+    return scopes is not UNLIMITED and any(scope.kind == "grant" for scope in scopes)
 
 
 def describe_scopes(scopes: Iterable[Scope]) -> str:

@@ -12,6 +12,7 @@ import time
 from collections.abc import Generator
 from email.utils import formatdate
 from functools import lru_cache
+from itertools import chain
 from typing import TYPE_CHECKING, cast
 
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
@@ -219,7 +220,7 @@ class StrictHttpProtocol(HttpToolsProtocol):
             version not in _ALLOWED_HOST_HEADER_COUNTS
             or names.count(b"host") not in _ALLOWED_HOST_HEADER_COUNTS[version]
             or len(names) > MAX_HEADERS
-            or sum(len(name) + len(value) for name, value in self.headers) > MAX_HEADER_BYTES
+            or sum(map(len, chain.from_iterable(self.headers))) > MAX_HEADER_BYTES
             or self.parser.get_method() == b"CONNECT"
             or len(self.pipeline) >= MAX_PIPELINED_REQUESTS
             or (b"transfer-encoding" in names and not self._is_chunked(version))
