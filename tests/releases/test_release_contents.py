@@ -63,6 +63,9 @@ class Script:
                 await shop.push(render(self._head), discards=tuple(names), rollbacks=resumed)
             case "hotfix", []:
                 await harness.deploy(render(versions))
+            case "hotfix", [name]:
+                # Without a checkout of the source, a part plus a new service is another stack.
+                await harness.deploy(render(versions), allow_unsafe=(name,))
             case "rollback", []:
                 await shop.roll_back()
             case "rollback", [name]:
@@ -147,7 +150,10 @@ CASES = {
         "restart web; commit worker=2; revert",
         "1 1 1, 1 2 1 live",
     ),
-    "hotfix_includes_no_service_that_it_adds": ("hotfix worker=7 blog=1", "1 1 1, 1 7/1 1 live"),
+    "hotfix_includes_no_service_that_it_adds": (
+        "hotfix worker worker=7 blog=1",
+        "1 1 1, 1 7/1 1 live",
+    ),
     "hotfix_includes_earlier_rollbacks_and_overrides_the_committed_version": (
         "commit web=2 worker=2; pass; rollback web; rollback worker; hotfix worker=7",
         "1 1 1, 2! 2! 1, 1 7/2 1 live",
