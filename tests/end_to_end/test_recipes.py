@@ -50,7 +50,7 @@ async def fill_copy(shop: BusyShop, steps: str, suffix: str) -> None:
     """Run the steps up to the restore, and check that the copy then has jobs that nothing runs."""
     await shop.sql(f"insert into jobs values ('{FIRST_ORDER}', 'infinity')")
     output = await shop.run(steps)
-    assert f"will work on the copied data: services db-{suffix}, web-{suffix}." in output
+    assert f"will work on the copied data: web-{suffix}." in output
     assert await shop.sql("select name from jobs where due = 'infinity'", f"db-{suffix}")
     # If it stays in the queue, this job runs a second time once the copy's worker starts.
     await shop.sql("update jobs set due = now()", f"db-{suffix}")
