@@ -202,7 +202,7 @@ async def test_ctrl_c_stops_containers_in_order_and_a_second_one_kills_them(
           image = "{registry}/box:v1"; user = "0"; cpu = 0.1; memory = "64M"; {settings}
           entrypoint = ["/bin/busybox", "sh", "-c"]
           command = ["trap '{handler}' TERM; while :; do busybox sleep 0.1; done"]
-          stop_timeout = "1h"
+          stop_timeout = "1h"; disposable_paths = ["/data", "/new/one"]
           volume "stops" {{ path = "/out"; size = "1Gi"; shared = true }}
         }}\n"""
         for name, handler, settings in (

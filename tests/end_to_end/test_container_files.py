@@ -22,7 +22,7 @@ SERVICE = """service "tool" {
   image = "REG/shell:v1"; port = 3000; cpu = 0.1; memory = "64M"; user = "app"; init = true
   entrypoint = ["/bin/busybox", "sh", "/opt/run.sh"]
   health { command = ["/bin/busybox", "test", "-e", "/tmp/all-is-well"] }
-  tmpfs = ["/tmp"]; read_only = true
+  tmpfs = ["/tmp"]; read_only = true; disposable_paths = ["/data", "/new/one"]
   ulimits { nofile = "100:200" }
   hosts { "db.internal" = "10.0.0.5" }
   file "/run/key" { content = "KEY ${secret(key)} at ${service.tool.address}"; mode = "0400" }
@@ -113,6 +113,7 @@ async def test_neither_a_failure_nor_the_log_shows_a_secret(
         await client.call(SetSecret("long", SetSecretRequest(password)))
     steps = await cluster.deploy("""service "app" {
       image = "REG/shell:v1"; cpu = 0.1; stop_timeout = "1s"
+      disposable_paths = ["/data", "/new/one"]
       command = ["sh", "-c", "echo starting with $PASSWORD; exec /bin/busybox sleep 999"]
       env { PASSWORD = "${secret(long)}" }
       health {

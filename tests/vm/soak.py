@@ -38,7 +38,7 @@ service "web" {
 VOLUME_MANIFEST = """
 service "NAME" {
   image = "127.0.0.1:5000/shell:v1"; cpu = 0.1; memory = "32M"; stop_timeout = "1s"
-  command = ["sh", "-c", "sleep 1000000"]
+  command = ["sh", "-c", "sleep 1000000"]; disposable_paths = ["/new/one"]
   volume "NAME" { path = "/data"; size = "64Mi" }
 }
 """
