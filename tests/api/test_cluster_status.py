@@ -32,6 +32,7 @@ async def test_service_row_has_the_documented_fields(
         "replicas": {"desired": 1, "healthy": 1},
         "owner": "manual",
         "diverged": False,
+        "strategy": "auto",
         "allocations": [
             {
                 "id": alloc.id,
