@@ -156,7 +156,7 @@ async def test_live_log_opens_at_its_end_and_a_hidden_tab_holds_no_connection(
     assert await live.evaluate("[stream.readyState, logStream.readyState]") == [2, 2]
     cluster.nodes[0].logs.lines[alloc] = lines
     await live.evaluate(SET_HIDDEN_JS % "false")
-    await live.wait_until("list.textContent.includes('n30') && stream.readyState === 1")
+    await live.wait_until("list.querySelectorAll('b').length > 30 && stream.readyState === 1")
     shown = await live.evaluate("[...list.querySelectorAll('b')].map(line => line.textContent)")
     assert shown == [line.line for line in lines]
     assert await live.evaluate(is_at_end)
