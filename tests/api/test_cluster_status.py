@@ -32,7 +32,6 @@ async def test_service_row_has_the_documented_fields(
         "replicas": {"desired": 1, "healthy": 1},
         "owner": "manual",
         "diverged": False,
-        "strategy": "auto",
         "allocations": [
             {
                 "id": alloc.id,
@@ -67,6 +66,7 @@ async def test_service_row_has_the_documented_fields(
         "revisions": revisions,
         "ended": [],
         "port": 3000,
+        "strategy": "auto",
     }
     assert (await api.get("/v1/services/nope")).status_code == 404
 
