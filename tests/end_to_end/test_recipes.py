@@ -10,8 +10,11 @@ from pathlib import Path
 
 import pytest
 
+from reconciler.api.calls.tasks import ListTasks
+from reconciler.cli.commands.tasks import FINISHED_STATUSES
 from tests.docs.sections import read_blocks
 from tests.end_to_end.busy_shop import FIRST_ORDER, BusyShop, open_shop, read_steps
+from tests.support.wait import wait_until
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(900), pytest.mark.slow]
 
@@ -35,7 +38,9 @@ async def test_clone_gets_the_data_but_not_the_jobs_and_is_deleted_whole(
         await check_that_worker_runs(shop, "copy.example.com")
         await shop.check()
 
-        await shop.run("mill git remove copy")
+        # A run that is still stopping keeps its secret from being deleted.
+        await shop.run("mill tasks report-copy --pause && mill git remove copy")
+        await wait_until(lambda: have_runs_ended(shop, "report-copy"), "the copy's last run")
         names = {
             "web worker db migrate report": "web-copy worker-copy db-copy migrate-copy report-copy",
             "db-data": "data-copy",
@@ -44,6 +49,12 @@ async def test_clone_gets_the_data_but_not_the_jobs_and_is_deleted_whole(
         await shop.follow("docs/reference/deploys.md#delete-an-app", names)
         assert "copy" not in await shop.run("mill services; mill tasks; mill secret list")
         await shop.check()
+
+
+async def have_runs_ended(shop: BusyShop, task: str) -> bool:
+    async with shop.cluster.client() as client:
+        runs = (await client.call(ListTasks())).runs
+    return all(run.status in FINISHED_STATUSES for run in runs if run.name == task)
 
 
 async def fill_copy(shop: BusyShop, steps: str, suffix: str) -> None:
