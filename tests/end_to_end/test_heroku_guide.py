@@ -14,7 +14,8 @@ from pathlib import Path
 import pytest
 
 from examples.demo.images import postgres_image, python_image
-from tests.docs.sections import read_sections
+from tests.docs.pages import find_inline_code
+from tests.docs.sections import read_blocks, read_sections
 from tests.end_to_end.conftest import EndToEndCluster, eventually, run_cluster
 from tests.end_to_end.guides import follow_guides, run_script
 from tests.images.build import push_image
@@ -157,14 +158,23 @@ async def has_trusted_certificate(cluster: EndToEndCluster, pebble: Pebble) -> b
     return True
 
 
+def read_load_block() -> str:
+    """Return the import guide's block for a dump, with the first line that this guide gives."""
+    (section,) = read_sections(f"{GUIDE}#move-the-data")
+    load = read_blocks("docs/guides/import.md#import-a-postgresql-database", "sh")[0].text
+    return find_inline_code(section.prose)[0] + load[load.index("\n") :]
+
+
 async def move_app(cluster: EndToEndCluster, pebble: Pebble, tmp_path: Path) -> str:
     """Follow the guide, with its manual edits and its change of DNS. Return the output."""
     sections = [section.address for section in read_sections(GUIDE)]
     switch = sections.index(f"{GUIDE}#switch-the-domain")
     (tmp_path / "home/ca.pem").write_text(pebble.root)
+    clean_up = read_blocks(f"{GUIDE}#move-the-data", "sh")[0].text
     substitutions = {
+        clean_up: f"{read_load_block()}(exit $?)\n{clean_up}",
         "mill certificates set letsencrypt": f"edit_manifest {cluster.registry}/postgres:15\n"
-        f"mill certificates set {pebble.directory} --ca-file ~/ca.pem --public-ip any"
+        f"mill certificates set {pebble.directory} --ca-file ~/ca.pem --public-ip any",
     }
     output = await follow_guides(
         cluster, tmp_path, sections[:switch], substitutions, "", beginning=OLD_PLATFORM
