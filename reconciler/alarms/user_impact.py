@@ -95,7 +95,8 @@ def _describe_alarm(alarm: Alarm) -> tuple[str, str]:
             2
         ] if repeats_headline else alarm.summary
     prefix = f"{alarm.subject}: " if alarm.summary.startswith(f"{alarm.subject}: ") else ""
-    clause, *rest = re.split(r"[:;] ", alarm.summary.removeprefix(prefix), maxsplit=1)
+    # A user's reason stands in brackets, and may have punctuation of its own.
+    clause, *rest = re.split(r"[:;] (?![^(]*\))", alarm.summary.removeprefix(prefix), maxsplit=1)
     if len(prefix + clause) > MAX_HEADLINE_CHARS:
         return f"{alarm.subject} needs attention", alarm.summary
     return prefix + clause, "".join(rest)

@@ -1,4 +1,4 @@
-"""Name the states of runs, certificates and deploys, in the same words for the CLI and web UI."""
+"""Name the states of runs, volumes, certificates and deploys, for both the CLI and web UI."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from reconciler.api.types.rows import DeployRecord, RouteRow, TaskRunRow
+    from reconciler.api.types.volumes import VolumeRow
 
 
 def classify_run(run: TaskRunRow) -> str:
@@ -13,6 +14,10 @@ def classify_run(run: TaskRunRow) -> str:
     if run.unknown:
         return "unknown"
     return "succeeded" if run.status == "stopped" and run.exit_code == 0 else run.status
+
+
+def classify_volume(volume: VolumeRow) -> str:
+    return "held" if volume.held else volume.status
 
 
 def describe_certificate(route: RouteRow) -> str:

@@ -743,6 +743,7 @@ class DeployFailure(
     """The automatic retry also failed to build or pull, so no second notification is sent."""
     awaited: tuple[str, ...] = ignorable_by_older_nodes(())
     """The tasks or services that the deploy was waiting for when a user cancelled it."""
+    cancelled_by: str = ignorable_by_older_nodes("")
     is_probe_failure: bool = ignorable_by_older_nodes(False)
     """A watched version runs but fails its health check, so it may recover by itself."""
     unsafe: tuple[str, ...] = ignorable_by_older_nodes(())
@@ -921,6 +922,7 @@ class HotfixResolution(ImmutableRecord, frozen=True, since=15):
     source: str
     commit: str
     at_ms: int
+    by: str = ignorable_by_older_nodes("")
 
 
 class HotfixComparison(ImmutableRecord, frozen=True, kw_only=True):

@@ -246,9 +246,7 @@ def build_node_action_buttons(state: ClusterSnapshot, node: NodeRow) -> list[Act
     steps = [
         f"{format_count(count, 'allocation')} {moves} to other nodes. Replacements start first."
     ]
-    if len(state.nodes) == 1:
-        steps = ["There is no other node, so the allocations stay on this node."]
-    elif pinned:
+    if pinned:
         steps.append(
             f"{join_names(pinned)} {choose_singular_or_plural(pinned, 'stops', 'stop')} while the "
             "volume data is moved."
@@ -259,6 +257,8 @@ def build_node_action_buttons(state: ClusterSnapshot, node: NodeRow) -> list[Act
         if shortages
         else "The other nodes have enough capacity."
     )
+    if len(state.nodes) == 1:
+        steps = ["There is no other node, so the allocations stay on this node."]
     return [
         ActionButton(
             name="Drain",

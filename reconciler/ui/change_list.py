@@ -72,9 +72,11 @@ def _add_deploy_facts(view: ChangeView, deploy: DeployRecord | None) -> ChangeVi
     if deploy is None:
         return view
     if deploy.outcome == "cancelled" and not view.row.replaced:
-        view = replace(view, status="cancelled", icon="inactive", effect="cancelled")
+        effect = f"cancelled by {deploy.cancelled_by}" if deploy.cancelled_by else "cancelled"
+        view = replace(view, status="cancelled", icon="inactive", effect=effect)
     scaling = f"scaled to {deploy.scaled_to}" if isinstance(deploy.scaled_to, int) else ""
-    parts = (view.effect, scaling, *list_outages(deploy))
+    approval = f"approved by {deploy.origin.approved_by}" if deploy.origin.approved_by else ""
+    parts = (view.effect, scaling, approval, *list_outages(deploy))
     return replace(view, effect="; ".join(filter(None, parts)))
 
 

@@ -7,9 +7,9 @@ from datetime import timedelta
 import msgspec
 
 from reconciler.api.decoding import convert_response
-from reconciler.api.types.rows import ClusterStatusResponse, NodeRow, ServiceRow
+from reconciler.api.types.rows import ClusterStatusResponse, ServiceRow
 from reconciler.api.types.sources import SourceRow
-from reconciler.ui.change_list import list_change_views
+from reconciler.ui.change_list import ChangeView, list_change_views
 from reconciler.ui.cluster_snapshot import ClusterSnapshot
 from reconciler.ui.formatting import parse_timestamp, revision_label, seconds_between
 
@@ -45,17 +45,29 @@ class EventHistoryTimeAxis(msgspec.Struct, frozen=True):
 
 
 NOTABLE_EVENTS = {
+    "approval_withdrawn": ("inactive", "An approval for {subject} ended"),
     "backed_up": ("ok", "Backed up {subject}"),
     "backup_failed": ("bad", "Backup of {subject} failed"),
     "backup_verified": ("ok", "A backup of {subject} was verified"),
     "certificate_failed": ("bad", "Certificate request for {subject} failed"),
+    "commit_approved": ("ok", "Approved a commit for {subject}"),
+    "exec": ("inactive", "Ran a command in {subject}"),
+    "gates_bypassed": ("warn", "Bypassed the gates of {subject}"),
+    "maintenance_off": ("ok", "Turned off the maintenance mode of {subject}"),
+    "maintenance_on": ("intentional", "Turned on the maintenance mode of {subject}"),
     "moved": ("ok", "Volume {subject} was moved"),
     "node_joined": ("ok", "{subject} joined the cluster"),
     "oom_killed": ("bad", "{subject} ran out of memory"),
     "process_limit": ("bad", "{subject} reached its process limit"),
     "run_failed": ("bad", "{subject} failed"),
+    "run_stopped": ("inactive", "{subject} was stopped"),
     "source_added": ("ok", "Source {subject} was added"),
+    "source_held": ("warn", "Source {subject} is held"),
+    "source_resumed": ("ok", "Resumed source {subject}"),
+    "source_suspended": ("intentional", "Suspended source {subject}"),
     "store_set": ("ok", "Backup location set to {subject}"),
+    "task_paused": ("intentional", "Paused the schedule of {subject}"),
+    "task_resumed": ("ok", "Resumed the schedule of {subject}"),
     "unhealthy": ("bad", "{subject} failed its health check"),
 }
 """Notable events that are not in the list of changes, with their icons."""
@@ -77,6 +89,7 @@ class _ClusterEventData(msgspec.Struct, frozen=True):
     kind: str = ""
     subject: str = ""
     message: str = ""
+    by: str = ""
 
 
 def build_event_history(state: ClusterSnapshot, *, previews: bool = False) -> list[HistoryEntry]:
@@ -92,7 +105,7 @@ def build_event_history(state: ClusterSnapshot, *, previews: bool = False) -> li
             summary=f"{change.row.summary} ({change.row.source})"
             if change.row.source
             else change.row.summary,
-            detail=": ".join(filter(None, (change.author, change.row.detail or change.effect))),
+            detail=_describe_change(change),
         )
         for change in list_change_views(state, previews=previews)
     ]
@@ -101,12 +114,30 @@ def build_event_history(state: ClusterSnapshot, *, previews: bool = False) -> li
         if data.kind in NOTABLE_EVENTS:
             icon, template = NOTABLE_EVENTS[data.kind]
             summary = template.format(subject=data.subject)
+            detail = ": ".join(filter(None, (data.by, data.message)))
             entries.append(
                 HistoryEntry(
-                    index=event.index, at=event.at, icon=icon, summary=summary, detail=data.message
+                    index=event.index, at=event.at, icon=icon, summary=summary, detail=detail
                 )
             )
+    entries += (
+        HistoryEntry(
+            index=max((event.index for event in state.events if event.at <= row.at), default=0),
+            at=row.at,
+            icon="ok",
+            summary=f"Resolved hotfix {deploy.id} ({row.source})",
+            detail=": ".join(filter(None, (row.by, f"{row.commit[:7]} has its fix"))),
+        )
+        for deploy in state.deploys
+        for row in deploy.resolutions or ()
+    )
     return sorted(entries, key=lambda entry: (entry.at, entry.index), reverse=True)
+
+
+def _describe_change(change: ChangeView) -> str:
+    """Name a change's author and effect, and the reason for a failure unless the effect has it."""
+    reason = "" if change.row.detail in change.effect else change.row.detail
+    return ": ".join(filter(None, (change.author, change.effect, reason)))
 
 
 def diff_cluster_states(
@@ -124,18 +155,17 @@ def diff_cluster_states(
 def _describe_state(state: ClusterStatusResponse | ClusterSnapshot) -> list[dict[str, str]]:
     return [
         {service.name: _describe_service(service) for service in state.services},
-        {node.name: _describe_node(node) for node in state.nodes},
+        {node.name: node.status for node in state.nodes},
         {source.name: _describe_source(source) for source in state.sources},
     ]
 
 
 def _describe_service(service: ServiceRow) -> str:
     replicas = service.replicas
-    return f"{revision_label(service)}, {replicas.healthy} of {replicas.desired} healthy"
-
-
-def _describe_node(node: NodeRow) -> str:
-    return "drained" if node.status == "draining" else node.status
+    health = (
+        "stopped" if service.is_stopped else f"{replicas.healthy} of {replicas.desired} healthy"
+    )
+    return f"{revision_label(service)}, {health}"
 
 
 def _describe_source(source: SourceRow) -> str:

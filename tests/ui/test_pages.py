@@ -140,7 +140,8 @@ async def test_pages_render_deploys_and_volumes_that_have_no_service(
     await ledger.propose_command(c.FinishDeploy(f"d-{index}"))
     for path in ("/", "/deploys", "/events", "/volumes"):
         response = await client.get(path)
-        assert (response.status_code, "no service" in response.text) == (200, True), path
+        words = "<p>unused, on" if path == "/volumes" else "no service"
+        assert (response.status_code, words in response.text) == (200, True), path
     await sample.fail_node("node-2")
     for path in ("/", "/volumes", "/services/db"):
         assert (await client.get(path)).status_code == 200, path

@@ -27,7 +27,7 @@ from reconciler.plan.stored_reasons import USER_CANCEL_REASON, is_cancelled_by_u
 from reconciler.plan.worker_order import select_waiting_workers
 
 
-def make_user_cancellation(state: State, deploy: Deploy) -> DeployFailure:
+def make_user_cancellation(state: State, deploy: Deploy, by: str) -> DeployFailure:
     tasks = {
         run.name
         for run in state.runs.values()
@@ -41,7 +41,9 @@ def make_user_cancellation(state: State, deploy: Deploy) -> DeployFailure:
         if not services.isdisjoint(routed):
             services.discard(worker)
     awaited = sorted(tasks or services) if deploy.pulls_done else []
-    return DeployFailure(reason=USER_CANCEL_REASON, cancelled=True, awaited=tuple(awaited))
+    return DeployFailure(
+        reason=USER_CANCEL_REASON, cancelled=True, awaited=tuple(awaited), cancelled_by=by
+    )
 
 
 def list_cancelled_commits(state: State, source: str) -> list[Deploy]:

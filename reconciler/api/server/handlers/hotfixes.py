@@ -123,7 +123,9 @@ async def resolve_hotfix(
     if not is_dry_run:
         _require_hotfix(ctx.local_cluster_state, name, hotfix.deploy.id)
         ids = tuple(sorted({item.hotfix.deploy.id for item in results}))
-        await server.ledger.propose_command(ResolveHotfix(source.name, ids, head.sha))
+        await server.ledger.propose_command(
+            ResolveHotfix(source.name, ids, head.sha, ctx.caller_name)
+        )
         server.sources.schedule_poll(source.name)
     warnings = _list_resolution_warnings(source, head.sha, results)
     if comparer.is_rolled_back():

@@ -8,7 +8,12 @@ from msgspec import UNSET, UnsetType
 from reconciler.api.server import responses
 from reconciler.api.server.log_access import LogAccess
 from reconciler.api.types.releases import WatchResultRow
-from reconciler.api.types.rows import DeployOrigin, DeployRecord, DeployServiceChangeRow
+from reconciler.api.types.rows import (
+    DeployOrigin,
+    DeployRecord,
+    DeployServiceChangeRow,
+    HotfixResolutionRow,
+)
 from reconciler.fsm.display_messages import format_stored_reason_for_display
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, DeployTrigger
@@ -63,6 +68,12 @@ def build_deploy_record(
             name
             for name in down
             if not deploy.is_finished and not _has_healthy_replica(state, name)
+        )
+        or UNSET,
+        cancelled_by=(deploy.failure and deploy.failure.cancelled_by) or UNSET,
+        resolutions=tuple(
+            HotfixResolutionRow(r.source, r.commit, responses.format_rfc3339(r.at_ms), r.by)
+            for r in deploy.resolutions
         )
         or UNSET,
         warnings=deploy.warnings or UNSET,

@@ -193,7 +193,7 @@ async def cancel_deploy(ctx: RequestContext, call: calls.CancelDeploy) -> Deploy
     hold = None
     if call.hold:
         hold = build_hold_of_cancel(ctx.local_cluster_state, deploy, ctx.caller_name)
-    await ctx.server_dependencies.deploys.cancel(deploy.id, hold)
+    await ctx.server_dependencies.deploys.cancel(deploy.id, hold, ctx.caller_name)
     state = ctx.local_cluster_state
     return _deploy_response(ctx, state, _find_deploy(ctx, state, deploy.id))
 
