@@ -129,6 +129,8 @@ def _advise_on_failed_test(state: State, volume: str) -> str:
             "to load this dump, deploy a corrected service or a `restore_command`; for backups "
             "that need no load, remove `dump` or `command` to copy the files"
         )
+    if (policy := backups.find_backup_policy(state, volume)) and policy.backup.check:
+        advice = f"if `check` failed on sound data, correct that command; otherwise, {advice}"
     if verified := find_newest_verified_backup(state.backups[volume]):
         advice += f"; the newest verified backup: mill volume restore {volume} --at {verified}"
     return advice

@@ -276,7 +276,13 @@ async def test_failed_load_in_a_real_restore_is_a_failed_test_and_blocks_no_rest
     state = backup_harness.cluster.ledger.state
     (alarm,) = evaluate_backup_alarms(state, AlarmEvaluationInputs(), state.time_ms)
     assert "`restore_command`" in alarm.summary
+    assert "`check`" not in alarm.summary
     assert state.backups["db"].newest_snapshot.fault
+    await site.deploy(check=("true",))
+    state = backup_harness.cluster.ledger.state
+    (alarm,) = evaluate_backup_alarms(state, AlarmEvaluationInputs(), state.time_ms)
+    assert "if `check` failed" in alarm.summary
+    await site.deploy(check=())
 
     assert (await backup_harness.run_job("restore")).phase == "done"
     await wait_until(lambda: site.list_alarms() == [])
