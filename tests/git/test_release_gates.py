@@ -318,6 +318,19 @@ async def test_push_succeeds_and_names_the_closed_gate(
 
 
 @pytest.mark.slow
+async def test_push_names_the_release_that_follows_the_stage(
+    tmp_path: Path, fork_server: GitForkServer
+) -> None:
+    async with PushCluster(tmp_path / "nodes", 1, fork_server).serving() as cluster:
+        await cluster.add_hosted_source("staging")
+        await cluster.add_hosted_source("app", gates=ReleaseGates(after="staging", approval=True))
+        clone = await init_clone(tmp_path / "app")
+        commit = await clone.commit(web="ok")
+        _, output = await clone.git("push", cluster.url("app"), "main")
+        assert f"(afterwards, run: mill git release app --commit {commit[:7]})" in output
+
+
+@pytest.mark.slow
 async def test_push_succeeds_and_names_the_watch_that_finishes_first(
     tmp_path: Path, fork_server: GitForkServer
 ) -> None:

@@ -56,6 +56,17 @@ def advise_release(source: Source, text: str) -> str:
     return re.sub(rf"mill git (?:{replaced})(?![\w-]| --)", command, text)
 
 
+def advise_release_after_push(source: Source, text: str) -> str:
+    """Like `advise_release`, but also name the release that follows the commit's stage or checks.
+
+    A commit that was just pushed has not passed those yet. Only an approval can precede a window.
+    """
+    text = advise_release(source, text)
+    if source.gates is None or source.gates.window or source.hold:
+        return text
+    return text.replace("(mill git approve ", "(afterwards, run: mill git release ")
+
+
 def describe_end_of_hold(source: Source, *, after_fix: bool = False) -> str:
     """Return the verb phrase for ending a source's hold, now or once a fix has been pushed."""
     if find_release_command(source) or (after_fix and not source.is_suspended):

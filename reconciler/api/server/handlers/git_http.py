@@ -99,7 +99,7 @@ from reconciler.git.tag_selection import (
 )
 from reconciler.plan.releases.commit_deploys import find_last_git_deploy
 from reconciler.plan.releases.next_step import describe_hold_with_advice
-from reconciler.plan.releases.release_advice import advise_release
+from reconciler.plan.releases.release_advice import advise_release, advise_release_after_push
 from reconciler.plan.releases.running_deploys import describe_wait
 from reconciler.plan.releases.status import find_live_commit
 from reconciler.plan.stored_reasons import is_waiting_for_watch
@@ -837,7 +837,8 @@ class GitPushSession(msgspec.Struct, frozen=True):
                     f"  {name} is suspended: nothing is deployed until mill git resume {name}"
                 )
                 return ""
-            if reason := advise_release(source, describe_wait_of_pushed_commit(source, commit)):
+            if reason := describe_wait_of_pushed_commit(source, commit):
+                reason = advise_release_after_push(source, reason)
                 self.hook.send_message(f"  {name} is gated: {sanitize_line(reason)}")
                 return ""
             if source.head == commit:
