@@ -78,8 +78,8 @@ nav:
       - Deploy from git: start/git.md
       - Coming from other tools: reference/other-tools.md
   - Guides:
-      - Staging and production: guides/staging-and-production.md
       - Databases and backups: guides/databases-and-backups.md
+      - Staging and production: guides/staging-and-production.md
       - Everyday tasks: guides/everyday-tasks.md
       - Import Compose files and dumps: guides/import.md
       - Move from Heroku or Dokku: guides/heroku.md

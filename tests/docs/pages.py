@@ -21,8 +21,8 @@ FIRST_SETUP = (
     "docs/start/install.md",
     "docs/start/first-app.md",
     "docs/start/git.md",
-    "docs/guides/staging-and-production.md",
     "docs/guides/databases-and-backups.md",
+    "docs/guides/staging-and-production.md",
 )
 """The pages that take a new user from git to staging and production, with a secret and a backup."""
 

@@ -319,7 +319,7 @@ def test_manual_has_no_manifest_in_an_unvalidated_plain_text_block() -> None:
 def test_titled_reference_example_is_valid_except_for_missing_referenced_files(
     fence: FencedBlock,
 ) -> None:
-    names = re.findall(r'from += "([^"]+)"', fence.text)
+    names = re.findall(r'from += "([^"$]+)', fence.text)  # up to the first variable
     problems = read_manifest({"doc.mill": fence.text.encode()}).problems
     assert [item for item in problems if not any(name in item.message for name in names)] == []
 

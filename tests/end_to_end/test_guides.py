@@ -18,19 +18,29 @@ pytestmark = [pytest.mark.containers, pytest.mark.timeout(900), pytest.mark.slow
 GUIDES = (
     "docs/start/first-app.md",
     "docs/start/git.md",
-    "docs/guides/staging-and-production.md",
     "docs/guides/databases-and-backups.md",
+    "docs/guides/staging-and-production.md",
     "docs/guides/everyday-tasks.md",
+    "docs/reference/secrets.md#encrypt-a-file-for-each-environment",
 )
 COPY = f"""
 echo '{MARKER}the copy into staging'
 grep keep app.sql
 mill volume restore db-data-staging --from db-data --yes
 mill exec db-staging -- sh -c \\
-  'PGPASSWORD=$POSTGRES_PASSWORD psql -h 127.0.0.1 -U postgres app -Atc "table notes"' | grep keep
+  'PGPASSWORD=$POSTGRES_PASSWORD psql -h 127.0.0.1 -U app -Atc "table notes"' | grep keep
+echo '{MARKER}the encrypted secrets'
+mv secrets.mill whole && grep -v '^secret' whole > secrets.mill
+git add secrets.mill && git commit -m "Declare the variable" && git push mill main
+mill git set staging --var env=staging
+mv whole secrets.mill && git add secrets.* && git commit -m "Add the password" && git push mill main
+mill git wait staging --commit "$(git rev-parse HEAD)" --watch
+mill git release prod --commit "$(git rev-parse HEAD)"
+test "$(mill secret get smtp_password-staging)" = test-password
+test "$(mill secret get smtp_password)" = live-password
 """
 """Follows the last guide. The dump must have production's rows. Staging must get them from a
-backup, and still accept its own password."""
+backup, and still accept its own password. Each source must read its own encrypted file."""
 SHARED_PACKAGE = f"""
 echo '{MARKER}commits to the documentation and to the shared package'
 containers=$(mill ps -q)
@@ -135,7 +145,7 @@ def list_substitutions(cluster: EndToEndCluster, directory: Path) -> dict[str, s
     """Return everything in which the test differs from the pages."""
     return {
         "python:3.12-slim": f"{cluster.registry}/python:3",
-        "postgres:15": f"{cluster.registry}/postgres:15",
+        "postgres:17": f"{cluster.registry}/postgres:15",
         "localhost:4404": f"localhost:{cluster.http_port()}",
         "/var/backups/mill": str(directory / "backups"),
         "  build { }\n  port  = 8000\n": '  build { }\n  port  = 8000\n  watch = "1s"\n',
