@@ -25,6 +25,8 @@ OVERVIEW_PAGES = ("reference/api.md", "reference/commands.md", "reference/glossa
 """These mention many subjects in passing, so their scores are halved."""
 SHORT_FORMS = {"cert": "certificate", "db": "database", "healthcheck": "health check"}
 _FILLER_RE = re.compile(r"an?|the|how|do|i[nfst]?|to|o[fnr]|my|your|and|can|for|from|with|use")
+_QUERY_WORD_RE = re.compile(r"\S*\w[/.]\w\S*|[^\W_]+")
+"""A path is one word, so that the known parts of a wrong path find nothing."""
 _ENDING_RE = re.compile(r"(?<=\w{3})(?:ments?|ings?|ions?|ies|e[ds]?|y|(?<!s)s)$")
 
 
@@ -35,11 +37,19 @@ class _IndexedSection(NamedTuple):
     term_counts: Counter[str]
 
 
-def search_manual(query: str) -> list[ManualSection]:
-    """Return the sections that match the query, the best first."""
-    terms = set(_split_terms(query))
+def search_manual(query: str) -> tuple[list[ManualSection], list[str]]:
+    """Return the sections that match the query, the best first, and the query's words that are in
+    no section. The search ignores those words.
+    """
     index = _build_index()
     section_counts = Counter(term for entry in index for term in entry.term_counts)
+    terms: set[str] = set()
+    unknown_words = []
+    for word in dict.fromkeys(_QUERY_WORD_RE.findall(query)):
+        if all(term in section_counts for term in _split_terms(word)):
+            terms.update(_split_terms(word))
+        else:
+            unknown_words.append(word)
 
     def weigh(some_terms: set[str]) -> float:
         return sum(math.log(1 + len(index) / (1 + section_counts[term])) for term in some_terms)
@@ -55,7 +65,7 @@ def search_manual(query: str) -> list[ManualSection]:
         in_phrase = max(weigh(terms & phrase) ** 2 / (weigh(terms | phrase)) for phrase in phrases)
         score = in_text + PHRASE_WEIGHT * in_phrase
         scores[section] = score / 2 if section.page in OVERVIEW_PAGES else score
-    return sorted(scores, key=scores.__getitem__, reverse=True)[:MAX_RESULTS]
+    return sorted(scores, key=scores.__getitem__, reverse=True)[:MAX_RESULTS], unknown_words
 
 
 def _build_index() -> list[_IndexedSection]:

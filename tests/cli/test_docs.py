@@ -88,8 +88,23 @@ def test_search_lists_a_moved_section_only_at_its_new_place(offline):
     assert "security.md#store-a-secret" not in found
 
 
+def test_search_names_unknown_words_and_shows_the_results_for_the_others(offline):
+    known = offline("docs", "restore", "a", "backup")
+    result = offline("docs", "Zzyzx", "restore", "a", "backup", "qwxrt?")
+    assert (result.code, result.out) == (0, known.out)
+    assert "matches Zzyzx, qwxrt" in result.err
+    assert "matches" not in known.err
+    answer = json.loads(offline("docs", "--json", "zzyzx", "backup").out)
+    assert (answer["unknown_words"], bool(answer["sections"])) == (["zzyzx"], True)
+
+
 @pytest.mark.parametrize(
-    "query", ["zzyzx qwxrt", "the", "gone.md", "limits.md#gone", "../README.md", "/etc/passwd#"]
+    "query",
+    [
+        *("zzyzx qwxrt", "the", "the zzyzx"),
+        *("gone.md", "limits.md#gone", "../README.md", "/etc/passwd#"),
+        *("reference/zzyzx", "reference/backups-zzyzx", "zzyzx.html"),
+    ],
 )
 def test_query_without_a_match_fails_with_a_hint(offline, query):
     result = offline("docs", query)

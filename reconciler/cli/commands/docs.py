@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import click
 
 from reconciler.cli.manual import find_section, list_user_pages, read_sections
@@ -31,18 +33,23 @@ def show_manual(settings: CliSettings, words: tuple[str, ...]) -> None:
       mill docs docs/reference/commands.md#exit-codes
     """
     answer = look_up_in_manual(" ".join(words))
-    if isinstance(answer, dict):
+    if "text" in answer:
         print_result(settings, answer, lambda: [answer["text"]])
         return
-    width = max(len(entry["path"]) for entry in answer)
-    lines = [f"{entry['path']:{width}}  {entry['title']}" for entry in answer]
-    print_result(settings, {"sections": answer}, lambda: lines)
+    if answer["unknown_words"]:
+        unknown = ", ".join(answer["unknown_words"])
+        print_notice(settings, f"No section matches {unknown}. The other words match:", err=True)
+    width = max(len(entry["path"]) for entry in answer["sections"])
+    lines = [f"{entry['path']:{width}}  {entry['title']}" for entry in answer["sections"]]
+    print_result(settings, answer, lambda: lines)
     print_notice(settings, "To read one, run: mill docs PATH", err=True)
 
 
-def look_up_in_manual(query: str) -> dict[str, str] | list[dict[str, str]]:
-    """Return the section that a path names, the sections that match some words, or the pages if
-    the query is empty. Raises NotFound if nothing matches.
+def look_up_in_manual(query: str) -> dict[str, Any]:
+    """Return the section that a path names, with its `text`. For a search, return the `sections`
+    that match and the `unknown_words`; an empty query matches every page.
+
+    Raises NotFound if nothing matches.
     """
     if ".md" in query.lower() or "#" in query:
         section = find_section(query)
@@ -50,12 +57,14 @@ def look_up_in_manual(query: str) -> dict[str, str] | list[dict[str, str]]:
     if query.strip():
         from reconciler.cli.manual_search import search_manual
 
-        sections = search_manual(query)
+        sections, unknown_words = search_manual(query)
     else:
         sections = [read_sections(page)[0] for page in list_user_pages()]
+        unknown_words = []
     if not sections:
         raise NotFound(
             f"no section of the manual matches {query[:100]!r}",
             hint="try fewer or other words, or list the pages with: mill docs",
         )
-    return [{"path": section.path, "title": section.title} for section in sections]
+    entries = [{"path": section.path, "title": section.title} for section in sections]
+    return {"sections": entries, "unknown_words": unknown_words}

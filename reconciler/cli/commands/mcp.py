@@ -164,8 +164,7 @@ class DocsToolArguments(ToolArguments, frozen=True):
 
 
 async def _look_up_docs(_client: Client, args: DocsToolArguments) -> bytes:
-    answer = look_up_in_manual(args.query)
-    return msgspec.json.encode(answer if isinstance(answer, dict) else {"sections": answer})
+    return msgspec.json.encode(look_up_in_manual(args.query))
 
 
 async def _fetch_logs(client: Client, args: LogsToolArguments) -> bytes:
