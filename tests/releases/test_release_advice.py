@@ -63,7 +63,7 @@ def test_approval_names_the_release_only_while_no_other_gate_is_closed(tmp_path:
         assert_only_release_is_advised(stack)
         assert f"{RELEASE} {option}" in stack.user.read("mill alarms")
         assert stack.show()["obstacles"][0]["command"] == f"mill git approve prod {option}"
-        stack.user.read(f"{RELEASE} {option}")
+        assert "git approve" not in stack.user.read(f"{RELEASE} {option}")
         assert stack.is_serving("blog", "v2")
 
         stack.user.read("mill git gate prod --window '0 0 29 2 *'")
