@@ -19,6 +19,7 @@ _NAME_PATTERN_BY_ENGINE = {
     "MySQL": r"mysql(-server)?|percona(-server)?",
     "MariaDB": r"mariadb(-galera)?",
     "MongoDB": r"mongo(db)?(-(community|enterprise)-server)?|percona-server-mongodb",
+    "Redis": "redis",
 }
 _NAME_VERSION_PATTERN = r"(-(?P<version>\d{2,4})(-\w+)?)?"
 """A version in the image's name, as in `spilo-16` and `mysql-80-c9s`."""
@@ -49,6 +50,8 @@ def parse_database_image(image: str) -> DatabaseVersion | None:
         if match is None:
             continue
         in_name = match["version"] or ""
+        if engine == "Redis":
+            return DatabaseVersion(engine, _leading_numbers(in_name or tag)[:1])
         if engine != "PostgreSQL":
             split = 2 if engine == "MariaDB" else 1
             text = f"{in_name[:split]}.{in_name[split:]}" if in_name else tag

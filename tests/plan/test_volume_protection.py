@@ -139,6 +139,8 @@ def upgrade_warnings(cluster: PlanningCluster, spec: ServiceSpec) -> list[str]:
         ("mysql:8.0", "mariadb:11.4", "changes"),
         ("mariadb:10.6", "mariadb:10.11", "changes"),
         ("mongo:6", "bitnami/mongodb:7.0", "changes"),
+        ("redis:7.4", "redis:8-alpine", "changes"),
+        ("redis:8.0", "redis:8.2", ""),
         ("postgrest/postgrest:v11", "postgrest/postgrest:v12", ""),
         ("mongo-express:0.54", "mongo-express:1.0", ""),
     ],
