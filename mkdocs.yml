@@ -97,7 +97,7 @@ nav:
       - Move to another server: guides/move-servers.md
       - Unattended install: guides/unattended-install.md
       - Monitoring and log export: guides/monitoring.md
-      - Upgrade an app or a database: guides/database-upgrades.md
+      - Upgrade PostgreSQL: guides/database-upgrades.md
       - Keep images up to date: guides/image-updates.md
       - Recover lost data: guides/lost-data.md
       - Password rotation: guides/rotation.md

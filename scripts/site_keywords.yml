@@ -45,10 +45,6 @@ guides/ci.md:
     validate in ci
 
 guides/database-upgrades.md:
-  upgrade-it: >-
-    update third-party app, upgrade gitea
-  run-a-setup-command-before-the-first-start: >-
-    generate config before start, synapse, initialize volume, first run setup
   a-new-major-version-of-postgresql: >-
     upgrade postgres, postgres major version, pg_upgrade, pg:upgrade, postgres 18, database files are incompatible,
     upgrade database, change postgres version, upgrade postgres without losing data, upgrade postgres 16 to 17, data
@@ -234,6 +230,10 @@ reference/api.md:
     api errors, api rate limit, api status codes
 
 reference/app-upgrades.md:
+  upgrade-an-app-that-migrates-its-data: >-
+    update third-party app, upgrade gitea
+  run-a-setup-command-before-the-first-start: >-
+    generate config before start, synapse, initialize volume, first run setup
   back-up-before-each-upgrade: >-
     backup before deploy, backup before update, pre-upgrade snapshot
   roll-back-an-upgrade-with-its-data: >-

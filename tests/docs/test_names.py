@@ -30,8 +30,8 @@ OTHER_NAMES = """
 """Names of other programs, of examples, and of the package's scripts."""
 OTHER_OPTIONS = """
     --allow-downgrades --cache-from --cache-to --checksum --create --deploy-hook --dest-tls-verify
-    --device --max-requests --max-tasks-per-child --maxmemory --no-owner --platform --requirepass
-    --run-hook --security --threads --tls-verify
+    --device --max-requests --max-tasks-per-child --maxmemory --maxmemory-policy --no-owner
+    --platform --requirepass --run-hook --security --threads --tls-verify
 """
 """Options of other programs."""
 

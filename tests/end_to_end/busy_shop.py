@@ -20,11 +20,12 @@ import httpx
 
 from examples.demo.images import postgres_image, shop_image
 from reconciler.api.calls.services import ListServices
+from tests.docs.database_recipes import read_recipe
 from tests.docs.sections import read_blocks
 from tests.end_to_end.conftest import EndToEndCluster, run_cluster
 from tests.end_to_end.guides import follow_guides, run_script
 from tests.images.build import LayerFile, push_image
-from tests.proof.database_images import build_mariadb_image
+from tests.proof.database_images import MYSQL, build_mariadb_image
 from tests.support.wait import wait_until
 
 FIRST_ORDER = "order-0"
@@ -33,22 +34,7 @@ PROGRESS_TIMEOUT_S = 120.0
 MANIFEST = """\
 variables { name = "shop"; host = "shop.example.com" }
 PROJECT
-secret "db.password" { generate = 32 }
-
-service "db" {
-  image      = "REGISTRY/postgres:15"
-  port       = 5432
-  memory_max = "2G"
-  bake       = "100ms"
-  env { POSTGRES_PASSWORD = "${secret(db.password)}"; POSTGRES_DB = "app" }
-  health { startup = ["pg_isready", "-h", "127.0.0.1"]; interval = "1s" }
-  volume "VOLUME" {
-    path = "/var/lib/postgresql/data"
-    size = "1G"
-    backup { dump = "postgres"; verify = false }
-  }
-}
-
+DATABASE
 service "web" {
   APP
   command = ["/app/shop.py", "web"]
@@ -86,34 +72,29 @@ task "report" {
     """image   = "REGISTRY/busy-shop:1"
   memory  = "96M"
   env {
-    DATABASE_URL = "postgres://postgres:${secret(db.password)}@db:5432/app"
+    DATABASE_URL = "postgres://app:${secret(db.password)}@db:5432/app"
     VERSION      = "v0"
   }""",
 )
-MYSQL = """
-service "mysql" {
-  image      = "REGISTRY/mariadb:10"
-  port       = 3306
-  memory_max = "2G"
-  bake       = "100ms"
-  env { MYSQL_ROOT_PASSWORD = "root"; MYSQL_PASSWORD = "app" }
-  health { startup = ["healthcheck.sh"]; interval = "1s" }
-  volume "mysql" { path = "/var/lib/mysql"; size = "1G"; backup = false }
-}
-"""
 OWN_ACCOUNT = """
-create role app login password 'app'; alter database app owner to app;
-alter table users owner to app; alter table orders owner to app;
-alter table jobs owner to app; alter table reports owner to app
+create role shop login password 'shop'; alter database app owner to shop;
+alter table users owner to shop; alter table orders owner to shop;
+alter table jobs owner to shop; alter table reports owner to shop
 """
+
+
+def adapt_recipe(anchor: str, image: str) -> str:
+    """Return a database recipe with a test image, no tests of its backups, and a short bake."""
+    recipe = re.sub(r'image += ".*"', f'image = "{image}"; bake = "100ms"', read_recipe(anchor))
+    return recipe.replace("backup { ", "backup { verify = false; ").replace('"10Gi"', '"1G"')
 
 
 class BusyShop:
     """The shop, its customers' records, and the reader's shell.
 
     With `is_project`, its names are those of the manual's project `shop`, such as `db-shop` and
-    `data-shop`. Otherwise, they are `db` and `db-data`. `excused` has the orders and uploads that
-    a recipe has said it loses, or whose jobs it has said it repeats.
+    `db-data-shop`. Otherwise, they are `db` and `db-data`. `excused` has the orders and uploads
+    that a recipe has said it loses, or whose jobs it has said it repeats.
     """
 
     def __init__(self, cluster: EndToEndCluster, directory: Path, *, is_project: bool) -> None:
@@ -124,7 +105,7 @@ class BusyShop:
         self.suffix = "-shop" if is_project else ""
         self.manifest = (
             MANIFEST.replace("PROJECT", "project = var.name" if is_project else "")
-            .replace("VOLUME", "data" if is_project else "db-data")
+            .replace("DATABASE\n", adapt_recipe("add-postgresql", "REGISTRY/postgres:15"))
             .replace("REGISTRY", cluster.registry)
         )
         self.hosts = {"shop": "shop.example.com", "staging": "staging.example.com"}
@@ -157,7 +138,7 @@ class BusyShop:
 
     async def sql(self, statement: str, service: str = "", database: str = "app") -> list[str]:
         """Run a statement as the superuser, by default in production, and return its rows."""
-        psql = f"psql -U postgres -qAt -v ON_ERROR_STOP=1 {database} -c {shlex.quote(statement)}"
+        psql = f"psql -U app -qAt -v ON_ERROR_STOP=1 {database} -c {shlex.quote(statement)}"
         await self.run(f"mill exec {service or 'db' + self.suffix} -- {psql} > rows")
         return (self.home / "rows").read_text().splitlines()
 
@@ -253,19 +234,23 @@ class BusyShop:
         self.excused |= set(self._attempts) - settled
 
     async def use_own_account(self) -> None:
-        """Let the app log in as `app`, who is no superuser, with the secret `db.url`."""
+        """Let the app log in as `shop`, who is no superuser, with the secret `db.url`."""
         for suffix in (self.suffix, f"{self.suffix}-staging"):
             await self.sql(OWN_ACCOUNT, f"db{suffix}")
-            await self.run(f"echo postgres://app:app@db:5432/app | mill secret set db.url{suffix}")
-        self.edit("postgres://postgres:${secret(db.password)}@db:5432/app", "${secret(db.url)}")
+            await self.run(f"echo postgres://shop:shop@db/app | mill secret set db.url{suffix}")
+        await self.use_url_secret()
+
+    async def use_url_secret(self) -> None:
+        self.edit("postgres://app:${secret(db.password)}@db:5432/app", "${secret(db.url)}")
         await self.commit()
 
     async def add_mysql(self) -> None:
-        """Add the service `mysql`, which is MariaDB under the names of MySQL's programs."""
+        """Add the recipe for MySQL, with MariaDB under the names of MySQL's programs."""
         alias = LayerFile("bin/mysqldump", b'#!/bin/sh\nexec mariadb-dump "$@"\n', 0o755)
-        image = await asyncio.to_thread(build_mariadb_image, extra_files=[alias])
+        image = await asyncio.to_thread(build_mariadb_image, MYSQL.replace("shop", "app"), [alias])
         push_image(f"http://{self.cluster.registry}", "mariadb", "10", image)
-        self.manifest += MYSQL.replace("REGISTRY", self.cluster.registry)
+        recipe = adapt_recipe("add-mysql-or-mariadb", f"{self.cluster.registry}/mariadb:10")
+        self.manifest += recipe.replace('dump = "mysql"', 'dump = "mariadb"')
         await self.commit()
 
     async def deploy(self) -> None:

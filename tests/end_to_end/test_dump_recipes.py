@@ -1,7 +1,9 @@
-"""The import guide's blocks load a whole dump beside a busy shop, or leave its data as it was."""
+"""The manual's blocks load a whole dump beside a busy shop, or leave its data as it was."""
 
 from __future__ import annotations
 
+import re
+import shlex
 from pathlib import Path
 
 import pytest
@@ -11,7 +13,7 @@ from tests.end_to_end.busy_shop import FIRST_ORDER, BusyShop, open_shop, read_st
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(900), pytest.mark.slow]
 
 POSTGRES_RECIPE = "docs/guides/import.md#import-a-postgresql-database"
-MYSQL_RECIPE = "docs/guides/import.md#import-a-mysql-database"
+MYSQL_RECIPE = "docs/reference/databases.md#import-a-mysql-database"
 OLD_ORDERS = {f"old-{number}" for number in range(500)}
 OLD_SHOP = """
 create schema heroku_ext;
@@ -26,11 +28,11 @@ insert into jobs select name, now() from orders
 """
 """Only a superuser may create `pg_stat_statements`. The migration adds the table `reports`."""
 MAKE_DUMPS = """
-dump() { mill exec db-shop -- pg_dump -U postgres "$@" old; }
+dump() { mill exec db-shop -- pg_dump -U app "$@" old; }
 dump -Fc > custom
 dump --no-owner --no-acl > plain
 dump --no-owner --no-acl --create > with-create
-mill exec db-shop -- pg_dumpall -U postgres > of-all-databases
+mill exec db-shop -- pg_dumpall -U app > of-all-databases
 """
 BAD_POSTGRES_DUMPS = (
     "sed '/^old-250/,$d' plain > dump.sql",
@@ -48,6 +50,17 @@ MYSQL_TABLES = """
 create table users (id int primary key); insert into users values (1);
 create table orders (name text, user_id int, foreign key (user_id) references users (id));
 """
+QUOTED_DEFINER = "CREATE DEFINER=`legacy`@`%` /*!50013 DEFINER=`legacy`@`%` */"
+OLD_MYSQL_OBJECTS = f"""
+use old; create table notes (note text); insert into notes values ('a'), ('{QUOTED_DEFINER}');
+create definer = gone@localhost trigger tidy before insert on notes for each row
+  set new.note = trim(new.note);
+create definer = gone@localhost view all_notes as select note from notes;
+create definer = gone@localhost event daily on schedule every 1 day do delete from users;
+create role team; create definer = team procedure by_role() select current_user();
+set sql_mode = ansi_quotes; create definer = gone@localhost procedure quoted() select current_user()
+"""
+"""The new server has no account `gone`. MariaDB dumps each row on a line of its own."""
 
 
 async def test_guide_imports_databases_and_files_beside_customers(
@@ -56,7 +69,15 @@ async def test_guide_imports_databases_and_files_beside_customers(
     async with open_shop(tmp_path, registry, is_project=True) as shop:
         await import_postgres(shop)
         await import_files(shop)
+
+
+async def test_mysql_recipe_imports_a_dump_and_rotates_its_passwords(
+    registry: str, tmp_path: Path
+) -> None:
+    async with open_shop(tmp_path, registry) as shop:
+        await shop.add_mysql()
         await import_mysql(shop)
+        await rotate_mysql(shop)
 
 
 async def import_postgres(shop: BusyShop) -> None:
@@ -87,7 +108,7 @@ async def import_postgres(shop: BusyShop) -> None:
     shop.confirmed["orders"] |= OLD_ORDERS
     assert await shop.sql("select id from users where email = 'Ada@Example.com'") == ["1"]
     owners = "select distinct tableowner from pg_tables where schemaname = 'public'"
-    assert await shop.sql(owners) == ["app"]
+    assert await shop.sql(owners) == ["shop"]
 
     after = await shop.sql(SERVER_CONTENTS)
     code, output = await shop.attempt(load)
@@ -96,9 +117,9 @@ async def import_postgres(shop: BusyShop) -> None:
     assert await shop.sql(SERVER_CONTENTS) == after
     await shop.check()
 
-    await shop.run("mill exec db-shop -- dropdb -U postgres app_replaced; rm latest.dump")
+    await shop.run("mill exec db-shop -- dropdb -U app app_replaced; rm latest.dump")
     with shop.going_back():
-        await shop.run("mill exec db-shop -- pg_dump -U postgres -O -x app > dump.sql")
+        await shop.run("mill exec db-shop -- pg_dump -U app -O -x app > dump.sql")
         await shop.run(load)
     await shop.check()
 
@@ -115,43 +136,62 @@ async def import_files(shop: BusyShop) -> None:
     await shop.check()
 
 
-async def import_mysql(shop: BusyShop) -> None:
-    async def mysql(statement: str) -> list[str]:
-        client = "mysql -u root -proot --default-character-set=utf8mb4 -N"
-        await shop.run(f'mill exec mysql-shop -- {client} -e "{statement}" > rows')
-        return (shop.home / "rows").read_text().split()
+async def query_mysql(shop: BusyShop, statements: str, user: str = "root") -> list[str]:
+    """Log in over the network with the secret's current value, and return the rows."""
+    password = f"$(mill secret get mysql.{'root' if user == 'root' else 'password'})"
+    client = f"mysql -h 127.0.0.1 -u {user} -p{password} --default-character-set=utf8mb4 -N app"
+    await shop.run(f"mill exec mysql -- {client} -e {shlex.quote(statements)} > rows")
+    return (shop.home / "rows").read_text().splitlines()
 
+
+async def import_mysql(shop: BusyShop) -> None:
     async def are_clients_stopped() -> bool:
         is_paused = "paused" in await shop.run("mill tasks")
-        return is_paused and not {"web-shop", "worker-shop"} & await shop.list_running_services()
+        return is_paused and not {"web", "worker"} & await shop.list_running_services()
 
-    await shop.add_mysql()
     for database, order in (("app", "current"), ("old", "imported")):
-        await mysql(
-            f"create database {database}; use {database}; {MYSQL_TABLES} "
-            f"insert into orders values ('{order}', 1)"
+        await query_mysql(
+            shop,
+            f"create or replace database {database}; use {database}; {MYSQL_TABLES} "
+            f"insert into orders values ('{order}', 1)",
         )
-    await mysql("create table app.newer (user_id int references app.users (id))")
+    await query_mysql(
+        shop, f"create table newer (user_id int references users (id)); {OLD_MYSQL_OBJECTS}"
+    )
     await shop.run("""
-        dump() { mill exec mysql-shop -- mariadb-dump -u root -proot "$@" old; }
-        dump > plain; dump --databases > with-use
+        dump() { mill exec mysql -- mariadb-dump -u root -p$(mill secret get mysql.root) "$@" old; }
+        dump --routines --events > plain; dump --databases > with-use
     """)
     (load,) = read_steps(MYSQL_RECIPE)
-    load = load.replace("db-shop", "mysql-shop")
 
     for bad_dump in ("head -n -5 plain", "true", "cat with-use"):
         assert (await shop.attempt(f"{bad_dump} > dump.sql\n{load}"))[0] != 0, bad_dump
-    assert await mysql("select name from app.orders") == ["current"]
+    wrong_account = load.replace("account=app", "account=nobody")
+    assert (await shop.attempt(f"cp plain dump.sql\n{wrong_account}"))[0] != 0
+    assert await query_mysql(shop, "select name from orders") == ["current"]
     assert not await are_clients_stopped()
 
     assert (await shop.attempt(f"sed 's/^INSERT/INSRT/' plain > dump.sql\n{load}"))[0] != 0
     assert await are_clients_stopped()
 
     await shop.run(f"cp plain dump.sql\n{load}")
-    assert await mysql("select name from app.orders; show tables from app") == [
-        "imported",
-        "orders",
-        "users",
-    ]
+    use = """select name from orders; show tables like 'newer'; insert into notes values (' b ');
+        select note from all_notes; call by_role(); call quoted();
+        select definer from information_schema.events where event_schema = 'app'"""
+    rows = await query_mysql(shop, use, "app")
+    assert rows == ["imported", "a", QUOTED_DEFINER, "b", "app@%", "app@%", "app@%"]
     assert "'current'" in min(shop.home.glob("replaced-*.sql")).read_text()
     await shop.check()
+
+
+async def rotate_mysql(shop: BusyShop) -> None:
+    hashes = "select authentication_string from mysql.user where user in ('root', 'app')"
+    await query_mysql(shop, "create user root@'10.9.%' identified by 'of MYSQL_ROOT_HOST'")
+    before = set(await query_mysql(shop, hashes))
+    shop.manifest = re.sub(r'secret "mysql.*', "", shop.manifest)
+    await shop.commit()
+    await shop.follow("docs/guides/rotation.md#change-the-passwords-of-mysql-or-mariadb")
+    after = set(await query_mysql(shop, hashes))
+    assert (len(after), after & before) == (2, set())
+    await shop.run("mill volume restore mysql-data --yes")
+    assert await query_mysql(shop, "select name from orders", "app") == ["imported"]

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from examples.demo.images import postgres_image, python_image
+from tests.end_to_end.busy_shop import adapt_recipe
 from tests.end_to_end.conftest import EndToEndCluster, run_cluster
 from tests.end_to_end.guides import MARKER, follow_guides
 from tests.images.build import LayerFile, build_image, build_layer, push_image
@@ -55,13 +56,7 @@ mill volume store /mnt/backups
 mkdir law && cd law && git init -b main
 cat > app.mill <<'END'
 project = "law"
-secret "password" { generate = 32 }
-service "db" {
-  image = "postgres:15"
-  port  = 5432
-  env { POSTGRES_PASSWORD = "${secret(password)}" }
-  volume "data" { path = "/var/lib/postgresql/data"; size = "1G"; backup { verify = false } }
-}
+DATABASE
 service "web" {
   image   = "busybox:1.37"
   command = ["httpd", "-f", "-p", "80"]
@@ -85,16 +80,16 @@ git add . && git commit -m "Add the site" && cd
 mill git add law "file://$HOME/law" --services '*-law'
 mill git wait law --commit "$(git -C law rev-parse HEAD)"
 mill token create --name law-ci --project law
-mill exec db-law -- psql -U postgres -c "create table cases ()"
+mill exec db-law -- psql -U app -c "create table cases ()"
 mill exec web-law -- sh -c 'cd /app; echo a > uploads/a; mkdir invoices; echo b > invoices/b.pdf'
-mill volume backup data-law
+mill volume backup db-data-law
 mill volume backup uploads-law
 find_rescue() {
   until mill --json volume list --project law |
     python -c 'import json, sys; print(json.load(sys.stdin)["left"][0]["id"])' 2> /dev/null
   do sleep 0.2; done
 }
-"""
+""".replace("DATABASE", adapt_recipe("add-postgresql", "postgres:15"))
 """Creates the project that the guide `remove-a-project.md` then removes."""
 NO_PROJECT = f"""
 echo '{MARKER}what is left of the project'
@@ -104,7 +99,7 @@ test -z "$(find /mnt/backups /mnt/law-backups -path '*/volumes/*')"
 test -z "$(mill tasks | grep law)"
 for kind in secret token; do test -z "$(mill $kind list | grep law)"; done
 until test -z "$(mill volume list | grep law)"; do sleep 0.2; done
-mill volume show data-law | grep backup
+mill volume show db-data-law | grep backup
 mill images prune --build-cache
 """
 TEAMMATE = """

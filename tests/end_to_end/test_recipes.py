@@ -12,6 +12,7 @@ import pytest
 
 from reconciler.api.calls.tasks import ListTasks
 from reconciler.cli.commands.tasks import FINISHED_STATUSES
+from tests.docs.database_recipes import apply_excerpt
 from tests.docs.sections import read_blocks
 from tests.end_to_end.busy_shop import FIRST_ORDER, BusyShop, open_shop, read_steps
 from tests.support.wait import wait_until
@@ -43,7 +44,7 @@ async def test_clone_gets_the_data_but_not_the_jobs_and_is_deleted_whole(
         await wait_until(lambda: have_runs_ended(shop, "report-copy"), "the copy's last run")
         names = {
             "web worker db migrate report": "web-copy worker-copy db-copy migrate-copy report-copy",
-            "db-data": "data-copy",
+            "db-data": "db-data-copy",
             "db.password": "db.password-copy",
         }
         await shop.follow("docs/reference/deploys.md#delete-an-app", names)
@@ -115,7 +116,7 @@ async def change_password(shop: BusyShop) -> None:
 
 async def rename_database(shop: BusyShop) -> None:
     (block,) = read_blocks("docs/reference/volumes.md#rename-a-service-and-keep-its-data")
-    shop.edit('service "db" {', block.text.splitlines()[0])
+    shop.manifest = apply_excerpt(shop.manifest, block.text)
     shop.edit('["db"]', '["postgres"]')
     shop.edit("@db:", "@postgres:")
     await shop.commit()

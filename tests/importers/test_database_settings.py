@@ -14,7 +14,8 @@ from reconciler.importers.manifest_writer import render_manifest
 from reconciler.importers.project.databases import DATABASE_SERVERS, describe_service
 from reconciler.language.read import read_manifest
 from reconciler.language.spec import ServiceSpec
-from tests.docs.pages import PAGES
+from tests.docs.database_recipes import read_recipe
+from tests.docs.pages import PAGES, read_page
 from tests.importers.helpers import import_service, run_import, stack
 from tests.proof.drivers.servers import wait_until
 from tests.support.ports import free_port
@@ -107,6 +108,23 @@ def test_complete_database_recipes_of_the_manual_have_the_generated_settings() -
             for field in fields:
                 assert getattr(spec, field) == getattr(generated, field), (page.name, field)
     assert count >= 5
+
+
+def test_manual_gives_postgres_the_names_of_its_recipe() -> None:
+    assert read_recipe() in read_page("docs/guides/databases-and-backups.md")
+    for page in PAGES:
+        if page.parent.name in ("guides", "reference") and not page.name.startswith("upgrading"):
+            text = page.read_text()
+            assert not re.findall(r'-U"?,? "?postgres|postgres://postgres', text), page.name
+            volumes = re.findall(r'volume "(.*)" \{\s+path = "/var/lib/postgresql', text)
+            assert {*volumes} <= {"db-data", "db-data-18", "db-copy"}, page.name
+
+
+def test_generated_redis_refuses_writes_before_its_container_is_full() -> None:
+    spec = generate_service("redis")
+    (megabytes,) = re.findall(r"--maxmemory (\d+)mb", spec.command[-1])
+    assert 0.55 < (int(megabytes) << 20) / spec.memory_max_bytes < 0.65
+    assert "policy" not in spec.command[-1]
 
 
 @pytest.mark.parametrize(

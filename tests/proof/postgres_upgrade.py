@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.docs.database_recipes import apply_excerpt, read_recipe
 from tests.docs.sections import read_blocks
 from tests.end_to_end.conftest import EndToEndCluster, run_cluster
 from tests.images.build import LayerFile, build_image, build_layer, push_image
@@ -26,17 +27,21 @@ from tests.support.conda_programs import require_conda_program
 
 DEBIAN_BIN_DIR = find_installed_postgres()
 DEBIAN_SHARE_DIR = Path("/usr/share/postgresql", DEBIAN_BIN_DIR.parent.name)
-PROGRAMS = ("postgres", "initdb", "psql", "pg_dump", "pg_dumpall", "pg_restore", "vacuumdb")
+PROGRAMS = "postgres initdb psql pg_dump pg_dumpall pg_restore pg_isready vacuumdb"
 ENTRYPOINT = """set -e
 if [ "$(id -u)" = 0 ]; then
   mkdir -p "$PGDATA"; chown -R postgres /var/lib/postgresql; chmod 700 "$PGDATA"
   exec su -p postgres -c 'exec sh /entrypoint'
 fi
-[ -s "$PGDATA/PG_VERSION" ] || "$BIN/initdb" --no-sync --auth=trust --encoding=UTF8
+if [ ! -s "$PGDATA/PG_VERSION" ]; then
+  "$BIN/initdb" --no-sync --auth=trust --encoding=UTF8 -U "${POSTGRES_USER:-postgres}"
+  [ -z "$POSTGRES_USER" ] ||
+    echo "create database $POSTGRES_USER" | "$BIN/postgres" --single postgres
+fi
 exec "$BIN/postgres" -c 'listen_addresses=*' -k /tmp
 """
 CLIENT = """service "web" {
-  image = "registry.example.com/postgres:15"
+  image = "postgres:17"
   entrypoint = ["sh", "-c", "trap exit TERM; sleep 9999 & wait"]
   replicas = %d
 }
@@ -45,7 +50,7 @@ CLIENT = """service "web" {
 
 def build_postgres_layer(bin_dir: Path, share_dir: Path, module_dir: Path) -> tuple[bytes, str]:
     """Return a layer with busybox and a PostgreSQL installation, at the host's paths."""
-    binaries = [bin_dir / name for name in PROGRAMS]
+    binaries = [bin_dir / name for name in PROGRAMS.split()]
     binaries += [module_dir / name for name in ("plpgsql.so", "dict_snowball.so", "citext.so")]
     linked = subprocess.run(["ldd", *binaries], capture_output=True, text=True, check=True).stdout
     paths = {*binaries, *map(Path, re.findall(r"(/\S+) \(0x", linked))}
@@ -97,8 +102,13 @@ class Operator:
     directory: Path
 
     def write_manifest(self, database: str, clients: int) -> None:
-        text = (database + CLIENT % clients).replace("registry.example.com", self.cluster.registry)
-        (self.directory / "app.mill").write_text(text)
+        self.write("app.mill", database + CLIENT % clients)
+
+    def write(self, name: str, manifest: str) -> None:
+        """Save a manifest, in which 15 stands in for the recipe's version of PostgreSQL."""
+        manifest = manifest.replace('"postgres:17"', '"postgres:15"')
+        manifest = manifest.replace('"postgres:', f'"{self.cluster.registry}/postgres:')
+        (self.directory / name).write_text(manifest)
 
     async def run(self, script: str, stdin: str = "") -> str:
         """Run each line, which must succeed, and return all output."""
@@ -122,7 +132,7 @@ class Operator:
         return output
 
     async def query(self, sql: str) -> list[str]:
-        psql = "mill exec -q -i db -- psql -XAtq -v ON_ERROR_STOP=1 -U postgres"
+        psql = "mill exec -q -i db -- psql -XAtq -v ON_ERROR_STOP=1 -U app"
         return (await self.run(psql, sql)).split()
 
 
@@ -133,25 +143,21 @@ async def test_guide_gets_one_dropped_table_back_and_keeps_later_writes(tmp_path
     with local_registry(tmp_path / "registry") as url:
         publish_postgres_images(url, with_18=False)
         async with run_cluster(tmp_path / "dev", url.removeprefix("http://"), nodes=1) as cluster:
-            copy = copy.replace("postgres:15", f"{cluster.registry}/postgres:15")
-            database = copy.replace("db-copy", "db", 1).replace("db-copy", "db-data")
             for name in ("store", "shop", "elsewhere"):
                 (tmp_path / name).mkdir()
-            secret = 'secret "db.password" { generate = 32 }\n'
-            (tmp_path / "shop/db.mill").write_text(secret + database)
-            (tmp_path / "elsewhere/copy.mill").write_text(copy)
             operator = Operator(cluster, tmp_path / "elsewhere")
+            operator.write("../shop/db.mill", read_recipe())
+            operator.write("copy.mill", apply_excerpt(read_recipe().partition("\n")[2], copy))
             await operator.run(f"mill volume store {tmp_path / 'store'}\nmill deploy ../shop")
-            await operator.query(r"""create database app;
-                \connect app
+            await operator.query("""
                 create table notes (id serial primary key, note text);
                 insert into notes (note) select md5(n::text) from generate_series(1, 1000) n;
                 create table orders as select 1 as id;""")
             await operator.run("mill volume backup db-data")
-            await operator.query("\\connect app\ndrop table notes; insert into orders values (2);")
+            await operator.query("drop table notes; insert into orders values (2);")
 
             await operator.run(recover + clean_up)
-            assert await operator.query(r"""\connect app
+            assert await operator.query("""
                 select count(*) from notes where note = md5(id::text);
                 insert into notes default values returning id;
                 select count(*) from pg_indexes where tablename = 'notes';
@@ -161,7 +167,10 @@ async def test_guide_gets_one_dropped_table_back_and_keeps_later_writes(tmp_path
 
 @pytest.mark.skipif(not DEBIAN_BIN_DIR.exists(), reason="needs Debian's PostgreSQL")
 async def test_guide_upgrades_postgres_and_keeps_the_way_back(tmp_path: Path) -> None:
-    old, new = guide_blocks("hcl")
+    (excerpt,) = guide_blocks("hcl")
+    old = read_recipe()
+    assert '"postgres:18"' in excerpt
+    new = apply_excerpt(old, excerpt).replace("postgres:17", "postgres:18")
     take_dump, load_dump, delete_old = guide_blocks("sh")
     check = r"""\connect shop
         select current_setting('server_version_num')::int / 10000, count(*) from users
@@ -173,16 +182,15 @@ async def test_guide_upgrades_postgres_and_keeps_the_way_back(tmp_path: Path) ->
             operator = Operator(cluster, tmp_path)
             (tmp_path / "store").mkdir()
             await operator.run(f"mill volume store {tmp_path / 'store'}")
-            await operator.run("mill secret set db.password", "example")
             operator.write_manifest(old, clients=1)
             await operator.run("mill deploy")
-            await operator.query(r"""create role app login; create database shop owner app;
+            await operator.query(r"""create role shop login; create database shop owner shop;
                 \connect shop
-                create extension citext; set role app;
+                create extension citext; set role shop;
                 create table users as select ('user' || n)::citext as name
                   from generate_series(1, 1000) n;""")
 
-            operator.write_manifest(old.replace("postgres:15", "postgres:18"), clients=1)
+            operator.write_manifest(old.replace("postgres:17", "postgres:18"), clients=1)
             assert "from PostgreSQL 15 to PostgreSQL 18" in await operator.run("mill plan")
 
             operator.write_manifest(old, clients=0)
@@ -192,13 +200,13 @@ async def test_guide_upgrades_postgres_and_keeps_the_way_back(tmp_path: Path) ->
             operator.write_manifest(new, clients=1)
             await operator.run("mill deploy")
             statistics = "select count(*) from pg_stats where tablename = 'users';"
-            assert await operator.query(check + statistics) == ["18|1000", "app", "1"]
+            assert await operator.query(check + statistics) == ["18|1000", "shop", "1"]
 
             operator.write_manifest(old, clients=1)
             assert "major version" not in await operator.run("mill deploy")
-            assert await operator.query(check) == ["15|1000", "app"]
+            assert await operator.query(check) == ["15|1000", "shop"]
 
             operator.write_manifest(new, clients=1)
             await operator.run(f"mill deploy\n{delete_old}")
-            assert await operator.query(check) == ["18|1000", "app"]
+            assert await operator.query(check) == ["18|1000", "shop"]
             assert "no backup" not in await operator.run("mill status\nmill nodes")

@@ -7,6 +7,7 @@ import re
 import pytest
 
 from reconciler.plan.releases.history import find_release_history
+from tests.docs.database_recipes import apply_excerpt, read_recipe
 from tests.docs.pages import read_page
 from tests.releases.world import find_form
 from tests.side_effects.migrating_apps import HEALTH, STACK, WATCHED_WIKI, WIKI, AppWorld, Data
@@ -232,9 +233,9 @@ def test_revert_after_a_failed_rollback_waits_for_all_volumes(apps: AppWorld) ->
 
 def test_second_database_of_the_guide_may_use_the_secret_of_a_source(apps: AppWorld) -> None:
     block = read_page("docs/guides/lost-data.md").split("```hcl")[1].partition("```")[0]
-    copy = block.replace('"postgres:15"', f'"registry.test/postgres:15"; {HEALTH}')
-    database = copy.replace("db-copy", "db", 1).replace("db-copy", "db-data")
-    apps.install('secret "db.password" { generate = 32 }' + database, git=True)
+    database = read_recipe().replace('"postgres:17"', '"registry.test/postgres:15"')
+    copy = apply_excerpt(database.partition("\n")[2], block.strip())
+    apps.install(database, git=True)
     apps.add_note("before")
     apps.mill("volume backup db-data")
     apps.add_note("after")

@@ -144,10 +144,12 @@ DATABASE_SERVERS = (
     ),
 )
 _REDIS_COMMAND = (
-    "exec $(command -v docker-entrypoint.sh) redis-server --appendonly yes "
+    "exec $(command -v docker-entrypoint.sh) redis-server --maxmemory 1200mb --appendonly yes "
     '--requirepass "$REDIS_PASSWORD"'
 )
-"""The image's entrypoint drops root. The append-only file keeps recent jobs through a crash."""
+"""The image's entrypoint drops root. The append-only file keeps recent jobs through a crash.
+Without `--maxmemory`, the kernel would kill a full Redis, again after each load of its data.
+"""
 
 
 def find_database_servers(dependencies: set[str]) -> list[DatabaseServer]:
@@ -197,6 +199,7 @@ def describe_service(
     )
     if server.name == "Redis":
         service.attributes["command"] = ("sh", "-c", _REDIS_COMMAND)
+        service.add_comment("Keep --maxmemory at about 60 % of memory_max.", "command")
     elif server.name == "PostgreSQL":
         service.attributes["shm_size"] = "1Gi"  # a parallel VACUUM fails with the default
         service.attributes["command"] = ("postgres", "-c", "client_connection_check_interval=2s")

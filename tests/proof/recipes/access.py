@@ -205,7 +205,7 @@ async def run_previews(shop: BusyShop) -> None:
         "docs/guides/previews.md#allow-the-secrets-that-it-needs",
         {" prod ": " shop ", "maps.key,ghcr": "db.password-shop,key-shop,smtp.key-shop"},
     )
-    await shop.run("mill volume backup data-shop")
+    await shop.run("mill volume backup db-data-shop")
     await shop.follow("docs/reference/previews.md#choose-a-previews-database-contents")
     # The preview has production's queue, so the branch leaves the worker out.
     await shop.run("git -C shop worktree add -q ../login -b feature/login")

@@ -22,7 +22,7 @@ service "wiki" {
   image = "REGISTRY/postgres:15"
   port  = 5432
   bake  = "100ms"
-  env { POSTGRES_PASSWORD = "wiki"; POSTGRES_DB = "app" }
+  env { POSTGRES_PASSWORD = "wiki"; POSTGRES_USER = "app" }
   health { startup = ["pg_isready", "-h", "127.0.0.1"]; interval = "1s" }
   VOLUME
 }
@@ -195,10 +195,10 @@ async def roll_back_with_files(shop: BusyShop) -> None:
 
 
 async def roll_back_with_database(shop: BusyShop) -> None:
-    names = {"gitea": "web --yes", "--volume db": "--volume db-data"}
+    address = "docs/reference/app-upgrades.md#go-back-with-the-apps-database"
     with shop.going_back():
         before = await upgrade_web(shop, '"uploads", "db-data"')
-        await shop.follow("docs/guides/database-upgrades.md#go-back", names)
+        await shop.follow(address, {"gitea": "web --yes"})
     await revert_upgrade(shop, before)
     assert await shop.sql("table notes") == ["old schema"]
 
@@ -251,17 +251,18 @@ async def recover_and_delete_database(shop: BusyShop) -> None:
     shop.write("wiki/app.mill", WIKI.replace("VOLUME", WIKI_VOLUME))
     await shop.follow(
         "docs/reference/volumes.md#recover-a-database-that-had-no-volume",
-        {"keep db": "keep wiki"},
+        {"keep db-data": "keep wiki"},
         before="cd wiki\n",
     )
 
     async def has_restarted() -> bool:
-        code, output = await shop.attempt("mill exec wiki -- psql -U postgres app -c 'table notes'")
+        code, output = await shop.attempt("mill exec wiki -- psql -U app -c 'table notes'")
         return code == 0 and "precious" in output
 
     await wait_until(has_restarted, "the database runs on its earlier data")
 
-    await shop.follow("docs/reference/volumes.md#delete-a-volume", {"delete db": "delete wiki"})
+    names = {"db-data": "wiki", "delete db": "delete wiki"}
+    await shop.follow("docs/reference/volumes.md#delete-a-volume", names)
     await deploy_wiki(shop, WIKI_VOLUME)
     assert await shop.sql("select from pg_tables where tablename = 'notes'", "wiki") == []
     await shop.run("mill delete wiki")
@@ -366,14 +367,17 @@ async def remove_source(shop: BusyShop) -> None:
 
 
 async def rotate_users(shop: BusyShop) -> None:
-    await shop.use_own_account()
     await shop.follow("docs/guides/rotation.md#set-up-two-users-to-avoid-the-outage")
+    url = "postgres://app:$(mill secret get db.password-staging)@db/app"
+    await shop.run(f"echo {url} | mill secret set db.url-staging")
+    await shop.use_url_secret()
     address = "docs/guides/rotation.md#rotate"
-    await shop.follow(address, {"app_a": "app", "app_b": "app_a"})  # the first time
-    await shop.wait_for_progress()
     await shop.follow(address)
-    users = "select rolname from pg_roles where rolcanlogin and rolname like 'app%'"
-    assert await shop.sql(users) == ["app_b"]
+    await shop.wait_for_progress()
+    await shop.follow(address, {"app_a": "OLD_USER", "app_b": "app_a", "OLD_USER": "app_b"})
+    await shop.run("mill volume backup db-data")
+    users = "select rolname from pg_roles where rolcanlogin order by 1"
+    assert await shop.sql(users) == ["app", "app_a"]
 
 
 async def remove_staging(shop: BusyShop) -> None:
@@ -391,7 +395,7 @@ async def replace_dead_machine(shop: BusyShop) -> None:
     for volume in await list_volumes(shop):
         if volume.node == "node-2":
             await shop.run(f"mill volume move {volume.name} node-1")
-    await shop.follow("docs/reference/volumes.md#move-a-volume", {"db node-3": "db-data node-2"})
+    await shop.follow("docs/reference/volumes.md#move-a-volume", {"node-3": "node-2"})
     await shop.check()
 
     async def is_down() -> bool:
