@@ -348,6 +348,12 @@ class StoryCluster:
         )
 
     @property
+    def has_watch(self) -> bool:
+        """True if any watch runs, even one that can no longer roll back."""
+        deploys = next(iter(self.processes.values())).node.ledger.state.deploys
+        return any(deploy.watch_until_ms or deploy.carried_until_ms for deploy in deploys.values())
+
+    @property
     def is_idle(self) -> bool:
         """True if there is a leader, and no deploy runs."""
         leader = self.processes.get(self.log.leader or "")

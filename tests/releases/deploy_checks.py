@@ -5,7 +5,8 @@
    or resumed its source at that commit or an earlier one. A key counts only if nothing else
    changed with it.
 4. No commit deploys past a closed gate, a hold or a suspension without a recorded bypass. A
-   rollback ends an approval, and staging must have run a version for its whole watch.
+   rollback ends an approval, and staging must have run a version for its whole watch. Only a
+   later version may cut the default watch short.
 """
 
 from __future__ import annotations
@@ -248,6 +249,13 @@ class DeployChecker:
         until_s = datetime.fromisoformat(deploy["started_at"]).timestamp()
         name = world.service_name("staging", "web")
         starts = [s for s in world.cluster.starts if s.service == name and s.at_s < until_s]
+        if commit.files.has_default_watch:
+            own = [start for start in starts if start.version.tag == commit.files.web]
+            return bool(own) and (
+                not own[0].replaces
+                or own[0].at_s + 60 <= until_s
+                or any(s.at_s > own[0].at_s and s.version != own[0].version for s in starts)
+            )
         return any(
             start.version.tag == commit.files.web
             and (

@@ -34,6 +34,7 @@ SOPS_FILES = {
     for number, key in enumerate((FIRST_KEY, WRONG_KEY, OTHER_KEY))
 }
 WATCH_S = 3
+_WATCH_SETTING_RE = re.compile(r"^  (watch|standby).*\n", re.MULTILINE)
 _query_results: dict[tuple[str, bytes], GitQueryResult] = {}
 """By the branch's head and the query. Most stories begin with the same commits."""
 
@@ -107,7 +108,8 @@ class Files:
     """The contents of a commit: two image tags, and the secret of each source.
 
     If `is_built`, the whole repository is the build context of `web`, but only the file `app` is
-    part of its image. `blog` is the version of another source's service, or 0 for none.
+    part of its image. `blog` is the version of another source's service, or 0 for none. With
+    `has_default_watch`, the shop's manifests have no setting of a watch.
     """
 
     web: str = "v1"
@@ -119,6 +121,7 @@ class Files:
     project: str = ""
     is_built: bool = False
     blog: int = 0
+    has_default_watch: bool = False
 
     def render(self) -> dict[str, bytes]:
         if self.blog:
@@ -130,6 +133,11 @@ class Files:
             "watch": WATCH_S,
             "project": f'project = "{self.project}"' if self.project else "",
         }
+        web = WEB_MANIFEST % values
+        worker = WORKER_MANIFEST % values
+        if self.has_default_watch:
+            web = _WATCH_SETTING_RE.sub("", web)
+            worker = _WATCH_SETTING_RE.sub("", worker)
         return {
             **(
                 {"Dockerfile": b"FROM scratch\nCOPY app /\n", "app": self.web.encode()}
@@ -138,8 +146,8 @@ class Files:
             ),
             "README.md": b"%d\n" % self.readme,
             "app.mill": (MAIN_MANIFEST % values + DATABASE_MANIFEST * self.has_database).encode(),
-            "web.mill": (WEB_MANIFEST % values).encode(),
-            "worker.mill": (WORKER_MANIFEST % values).encode(),
+            "web.mill": web.encode(),
+            "worker.mill": worker.encode(),
             "secrets.prod.yaml": SOPS_FILES[self.prod_key],
             "secrets.staging.yaml": SOPS_FILES[self.staging_key],
         }

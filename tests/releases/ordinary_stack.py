@@ -110,6 +110,8 @@ class Stack:
         self.registry = Registry()
         self.faults: dict[tuple[str, str], Fault] = {}
         """By the workload's name in the manifest, or `build`, and the change."""
+        self.faulty_versions: set[Changes] = set()
+        """The versions of the containers that have started with a fault, and so keep it."""
         self.builds: list[Changes] = []
         self.killed_tasks: list[str] = []
         self.transcript: list[str] = []
@@ -221,10 +223,7 @@ class Stack:
 
         def is_quiet() -> bool:
             nonlocal quiet_since_s
-            deploys = next(iter(cluster.processes.values())).node.ledger.state.deploys
-            if not cluster.is_idle or any(
-                d.watch_until_ms or d.carried_until_ms for d in deploys.values()
-            ):
+            if not cluster.is_idle or cluster.has_watch:
                 quiet_since_s = cluster.loop.time()
             return cluster.loop.time() - quiet_since_s > POLL_S + 1
 
@@ -281,6 +280,7 @@ class _FaultyRuntime(OracleRuntime):
             stack.cluster.loop.start_in(None, self._run_task(container, version))
         elif fault := stack.find_fault(request.service, version):
             self._faults[request.alloc] = (fault.kind, self._now() + fault.after_s)
+            stack.faulty_versions.add(version)
             if fault.kind in ("crash", "exit"):
                 status = ContainerExit(int(fault.kind == "crash"), oom=False)
                 stack.cluster.loop.call_later(fault.after_s, container.mark_exited, status)

@@ -7,7 +7,9 @@ No cell has an expected result. Each checks three rules against what the contain
    a person began.
 3. Advice works: an advised command ends the state that it describes, and brings no bug back.
 
-    python -m tests.releases.overlaps [-v] ['gated/migrating/*/hotfix' ...]
+Neighbouring cells alternate between an explicit watch and the default one.
+
+    python -m tests.releases.overlaps [-v] [--watch default] ['gated/migrating/*/hotfix' ...]
 """
 
 from __future__ import annotations
@@ -25,7 +27,8 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tests.releases import maintenance
-from tests.releases.ordinary_stack import PARTS, WATCH_S, Changes, Fault, Stack, running_stack
+from tests.releases.ordinary_stack import PARTS, WATCH_S, Changes, Fault, Stack
+from tests.releases.plain_site import WATCH_PERIODS_S, running_watched_stack
 from tests.releases.world import COMMIT_RE
 
 GATES = {"single": "", "gated": "--after staging --approval"}
@@ -54,6 +57,12 @@ class Cell(NamedTuple):
 
     def __str__(self) -> str:
         return "/".join(self)
+
+    def choose_watch(self) -> str:
+        """Return a kind of watch, such that any three of the four values meet both kinds."""
+        dimensions = zip((GATES, FAULTY_WORKLOADS, FAULT_KINDS, EVENTS), self, strict=True)
+        position = sum([*values].index(value) for values, value in dimensions)
+        return [*WATCH_PERIODS_S][position % 2]
 
 
 class CellRun:
@@ -334,7 +343,8 @@ class CellRun:
         is_hotfix = "fix" in new - old and "hotfix" in self.cell.event
         if not is_hotfix:
             lost -= self.may_lose
-        if not is_hotfix and any(change in old for _, change in self.stack.faults):
+        has_fault = any(change in old for _, change in self.stack.faults)
+        if not is_hotfix and (has_fault or old in self.stack.faulty_versions):
             lost &= {"v2"}  # everything that came with a faulty version may go with it
         if lost:
             self.surprises.append(f"{name} has lost {', '.join(sorted(lost))}")
@@ -413,9 +423,9 @@ CELLS = [
 ]
 
 
-def check_cell(cell: Cell, directory: Path) -> None:
+def check_cell(cell: Cell, watch: str, directory: Path) -> None:
     """Raise AssertionError if a cell breaks a rule."""
-    with running_stack(directory, GATES[cell.layout]) as stack:
+    with running_watched_stack(directory, GATES[cell.layout], watch) as stack:
         CellRun(stack, cell).play()
 
 
@@ -423,19 +433,21 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("patterns", nargs="*", default=["*"], help="LAYOUT/PHASE/FATE/EVENT")
     parser.add_argument("-v", action="store_true", help="print the transcript of a failed cell")
+    parser.add_argument("--watch", choices=WATCH_PERIODS_S, help="use this watch in every cell")
     options = parser.parse_args()
     cells = [c for c in CELLS if any(fnmatchcase(str(c), pattern) for pattern in options.patterns)]
     failures = 0
     for cell in cells:
+        watch = options.watch or cell.choose_watch()
         with tempfile.TemporaryDirectory() as directory:
             try:
-                check_cell(cell, Path(directory))
+                check_cell(cell, watch, Path(directory))
             except AssertionError as error:
                 failures += 1
                 notes = error.__notes__ if options.v else ()
-                print(f"FAILED {cell}: {error}", *notes, sep="\n", flush=True)
+                print(f"FAILED {cell} ({watch} watch): {error}", *notes, sep="\n", flush=True)
             else:
-                print(f"passed {cell}", flush=True)
+                print(f"passed {cell} ({watch} watch)", flush=True)
     print(f"{failures} of {len(cells)} cells failed")
     return int(bool(failures) or not cells)
 

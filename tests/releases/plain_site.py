@@ -21,8 +21,9 @@ from reconciler.executor.leader.deploy import container_requests
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy
 from tests.releases.event_loop import StoryEventLoop
-from tests.releases.ordinary_stack import FILES, HEALTH, Stack, running_stack
+from tests.releases.ordinary_stack import FILES, HEALTH, WATCH_S, Stack, running_stack
 
+WATCH_PERIODS_S = {"explicit": WATCH_S, "default": 60}
 DROP = 0
 """In place of a status: the container closes the connection without a response."""
 
@@ -168,3 +169,15 @@ def running_plain_site(directory: Path, settings: str = "", gates: str = "") -> 
             stack.cluster.has_traffic = False
             stack.cluster.loop.start_in(None, site.visit())
             yield site
+
+
+@contextlib.contextmanager
+def running_watched_stack(directory: Path, gates: str, watch: str) -> Iterator[Stack]:
+    """Yield the ordinary stack if `watch` is `explicit`, and a visited plain site otherwise."""
+    if watch == "explicit":
+        with running_stack(directory, gates) as stack:
+            yield stack
+    else:
+        with running_plain_site(directory, gates=gates) as site:
+            site.visitors = 20
+            yield site.stack

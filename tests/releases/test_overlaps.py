@@ -11,13 +11,16 @@ from tests.releases.overlaps import Cell, check_cell
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "cell",
+    ("cell", "watch"),
     [
-        "single/in-place/hang/rollback-source",
-        "single/in-place/succeed/reboot",
-        "gated/gate/succeed/commit-same",
-        "gated/gate/succeed/hotfix-hold",
+        ("single/in-place/hang/rollback-source", "explicit"),
+        ("single/in-place/succeed/reboot", "explicit"),
+        ("single/watched/fail/hotfix-hold", "default"),
+        ("gated/gate/succeed/commit-same", "explicit"),
+        ("gated/gate/succeed/hotfix-hold", "explicit"),
     ],
 )
-def test_overlap_brings_no_surprise_and_blocks_no_release(cell: str, tmp_path: Path) -> None:
-    check_cell(Cell(*cell.split("/")), tmp_path)
+def test_overlap_brings_no_surprise_and_blocks_no_release(
+    cell: str, watch: str, tmp_path: Path
+) -> None:
+    check_cell(Cell(*cell.split("/")), watch, tmp_path)

@@ -19,7 +19,7 @@ from tests.releases.user import CommandResult, User
 POLL_S = 2
 QUIET_S = POLL_S + 0.5
 """If the log does not grow for this long, no poll is about to change anything."""
-MAX_SETTLE_S = 120
+MAX_SETTLE_S = 300
 COMMIT_RE = r"\b[0-9a-f]{7}(?:[0-9a-f]{33})?\b"
 ROLES = ("web", "worker", "db")
 STAGING_OPTIONS = "--environment staging --environment-host staging.example.com --var env=staging"
@@ -228,11 +228,16 @@ class StoryWorld:
             length = len(log.entries)
             self.cluster.wait(interval_s)
             is_quiet = len(log.entries) == length and self._is_idle()
-            is_quiet = is_quiet and (self.is_hurried or not self.cluster.has_standby)
+            is_quiet = is_quiet and (self.is_hurried or not self._is_watching())
             quiet_s = quiet_s + interval_s if is_quiet else 0.0
             if quiet_s >= enough_s:
                 return
         self.report("0-never-settles", f"the log still grows after {MAX_SETTLE_S} s")
+
+    def _is_watching(self) -> bool:
+        if self.forge.head.files.has_default_watch:
+            return self.cluster.has_watch
+        return self.cluster.has_standby
 
     def _is_idle(self) -> bool:
         return self.cluster.is_idle and (self._leader_kill is None or self._leader_kill.done())

@@ -2,7 +2,8 @@
 
 The real source controller runs on each leader. A developer pushes commits, of which some fail their
 checks and some crash on staging; a CI system reports checks; an operator approves. The invariant is
-checked against what these actors did, not against the verdicts in the log.
+checked against what these actors did, not against the verdicts in the log. With an even seed, staging
+has the default watch.
 
     python -m tests.sim.whole.release_gates --seeds 50
 """
@@ -63,6 +64,7 @@ class SimForge:
     rng: random.Random
     commits: list[SimCommit] = field(default_factory=list)
     is_down: bool = False
+    watch_ms: int = WATCH_MS
 
     def push(self, *, is_broken: bool = False, changes_staging: bool = True) -> SimCommit:
         sha = f"{len(self.commits) + 1:02}" * 20
@@ -91,7 +93,7 @@ class SimForge:
         record = self.find(commit)
         image = "registry/web:exits" if record.is_broken else "registry/web:ok"
         spec = (
-            service("web", image=image, user=record.version, watch_ms=WATCH_MS, depends_on=())
+            service("web", image=image, user=record.version, watch_ms=self.watch_ms, depends_on=())
             if path == "/staging"
             else service("shop", user=commit[:2])
         )
@@ -146,10 +148,10 @@ class SimForge:
 class GateScenario:
     """Drives the actors, and checks each deploy of production."""
 
-    def __init__(self, world: SimCluster) -> None:
+    def __init__(self, world: SimCluster, watch_ms: int) -> None:
         self.world = world
         self.recorder = StoryRecorder(world)
-        self.forge = SimForge(world.rng)
+        self.forge = SimForge(world.rng, watch_ms=watch_ms)
         self.promoted: list[str] = []
         self.leaders_killed = 0
         self._checked: set[str] = set()
@@ -206,7 +208,10 @@ class GateScenario:
                 break
             verdict = prod.gate_progress.verdict
             states = verdict.states if verdict and verdict.commit == head.sha else ()
-            if is_held and [item.gate for item in states if not item.is_open] == [last_gate]:
+            closed = [item.gate for item in states if not item.is_open]
+            if "after" in closed and not self.forge.watch_ms:
+                self._act("skip_minute")
+            if is_held and closed == [last_gate]:
                 is_held, head.check = False, "passed"
                 self._approve(head)
                 self._act("kill")
@@ -268,7 +273,10 @@ class GateScenario:
         assert self._has_run_on_staging(commit, deploy), f"{deploy.id} has skipped staging"
 
     def _has_run_on_staging(self, commit: SimCommit, promotion: Deploy) -> bool:
-        """Return True if staging deployed the commit, and its version outlasted a watch."""
+        """Return True if staging deployed the commit, and its version outlasted a watch.
+
+        A default watch also ends when a later version replaces the one that it watches.
+        """
         staged = [
             deploy
             for deploy in self.state.deploys.values()
@@ -276,10 +284,17 @@ class GateScenario:
             and deploy.outcome == "deployed"
             and not deploy.reverted_by
         ]
+        is_replaced = not self.forge.watch_ms and any(
+            self.forge.find(deploy.origin.commit).version > commit.version
+            and deploy.started_ms <= promotion.started_ms
+            for deploy in self.state.deploys.values()
+            if (deploy.origin.kind, deploy.origin.source) == ("git", "staging")
+        )
+        watch_ms = 0 if is_replaced else self.forge.watch_ms or MINUTE_MS
         return any(deploy.origin.commit == commit.sha for deploy in staged) and any(
             self.forge.find(deploy.origin.commit).version == commit.version
             and any(change.action != "unchanged" for change in deploy.changes)
-            and deploy.started_ms + (WATCH_MS if deploy.changes[0].from_revision else 0)
+            and deploy.started_ms + (watch_ms if deploy.changes[0].from_revision else 0)
             <= promotion.started_ms  # a new service has no version to go back to, so no watch
             for deploy in staged
         )
@@ -291,7 +306,7 @@ def run_gate_scenario(seed: int, actions: int, directory: Path) -> GateScenario:
         world = SimCluster(random.Random(seed), 3, directory, unreliable=False, slow_s=0.0)
         worlds.append(world)
         try:
-            scenario = GateScenario(world)
+            scenario = GateScenario(world, WATCH_MS if seed % 2 else 0)
             scenario.run(actions)
             return scenario
         finally:

@@ -10,7 +10,8 @@ from tests.sim.whole.release_gates import run_gate_scenario
 
 
 @pytest.mark.slow
-def test_gates_hold_while_leaders_die(tmp_path: Path) -> None:
-    scenario = run_gate_scenario(seed=1, actions=8, directory=tmp_path)
+@pytest.mark.parametrize("seed", [1, 2], ids=["explicit watch", "default watch"])
+def test_gates_hold_while_leaders_die(tmp_path: Path, seed: int) -> None:
+    scenario = run_gate_scenario(seed, actions=8, directory=tmp_path)
     assert scenario.leaders_killed >= 3
     assert len(set(scenario.promoted)) >= 3
