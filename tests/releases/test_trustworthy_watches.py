@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from reconciler.plan.serving import has_healthy_replica
 from tests.releases.ordinary_stack import Fault
 from tests.releases.plain_site import Page, running_plain_site
 
@@ -31,6 +32,29 @@ def test_database_outage_rolls_nothing_back(
         site.pages.clear()
         site.stack.settle()
         assert (site.find_deploy(commit).watch_result, site.list_running()) == (result, ["v2"])
+
+
+@pytest.mark.parametrize(
+    ("outage_s", "is_bad", "result"),
+    [(30, False, "passed"), (150, False, "interrupted"), (30, True, "failed")],
+)
+def test_singleton_is_not_rolled_back_while_its_database_is_down(
+    tmp_path: Path, outage_s: int, is_bad: bool, result: str
+) -> None:
+    with running_plain_site(tmp_path, 'singleton = true; depends_on = ["db"]') as site:
+        stack = site.stack
+        commit = site.release("v2")
+        site.visitors = 20
+        site.pages["*", "*"] = Page(500)
+        stack.faults["db", "v1"] = Fault("crash")
+        stack.crash("db")
+        stack.cluster.wait(outage_s)
+        stack.faults.clear()
+        site.wait_until(lambda: has_healthy_replica(site.state, "db"))
+        assert site.list_running() == ["v2"]
+        site.pages = {("v2", "/pay"): Page(500 if is_bad else 200)}
+        stack.settle()
+        assert site.find_deploy(commit).watch_result == result
 
 
 def test_bad_release_is_rolled_back_once_an_outage_has_ended(tmp_path: Path) -> None:

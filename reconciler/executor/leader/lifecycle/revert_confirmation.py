@@ -1,7 +1,8 @@
 """Confirm that the old version is better, before a watch takes traffic from a version that serves.
 
 An outage of a database fails both versions, and the new one recovers with it. So the old version
-must pass a request first, and the new one must still fail after that.
+must pass a request first, and the new one must still fail after that. If the old version cannot run
+beside the new one, the services that both of them name must be healthy instead.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from reconciler.executor.leader.lifecycle.watch_evidence import WatchEvidence
 from reconciler.fsm.state_records import Deploy, DeployFailure, ServiceChange
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.error_rate_rollback import ERROR_WINDOW_S, judge_recent_errors
+from reconciler.plan.revert_preparation import find_shared_dependency_outage
 from reconciler.plan.route_requests import RouteRequests, plan_route_requests
 from reconciler.plan.serving import MIN_FAILED_REQUESTS, is_serving
 from reconciler.plan.worker_failures import is_most_of_service, list_replicas
@@ -83,13 +85,16 @@ class RevertConfirmation:
         requests = plan_route_requests(state, new, old) if new and allocs else None
         if self._first_asked_s is None:
             self._first_asked_s = now_s()
+        is_overdue = now_s() - self._first_asked_s > old.health.deadline_ms / 1000
+        if not allocs and (name := find_shared_dependency_outage(state, deploy, revert)):
+            self.old_failure = f"it also needs {name}, which is down"
+            return "old_fails_too" if is_overdue else "undecided"
         if requests and revert.service not in deploy.failed_route_checks:
             address = allocs[self._old_attempts % len(allocs)].address
             self._old_attempts += 1
             response = await self._request_route(address, requests.old, REQUEST_TIMEOUT_S)
             if response.result in ("failed", "silent"):
                 self.old_failure = f"GET {requests.path}: {response.description}"
-                is_overdue = now_s() - self._first_asked_s > old.health.deadline_ms / 1000
                 return "old_fails_too" if is_overdue else "undecided"
             if response.result == "passed":
                 self._passed_requests = requests
