@@ -48,7 +48,7 @@ class DeployChecker:
                 self._record_failure(deploy)
         for start in self._world.cluster.starts:
             is_explained = start in self._explained_starts or start.service == "blog"
-            if self._is_change(start) and not is_explained:
+            if self._is_change(start) and not (is_explained or self._prepares_rollback(start)):
                 self._explained_starts.add(start)
                 self._world.report(
                     "2-unrecorded-change", f"{start.service} started {start.version} in no deploy"
@@ -56,6 +56,21 @@ class DeployChecker:
 
     def _is_change(self, start: ContainerStart) -> bool:
         return bool(start.replaces) and start.version not in start.replaces
+
+    def _prepares_rollback(self, start: ContainerStart) -> bool:
+        """Return True if a version that a failing one has replaced starts beside it. Without a
+        standby, that precedes the deploy of the rollback.
+        """
+        world = self._world
+        if not world.forge.head.files.has_default_watch:
+            return False
+        versions = {version for version in start.replaces if version.fails_requests}
+        for earlier in reversed(world.cluster.starts[: world.cluster.starts.index(start)]):
+            if earlier.service == start.service and earlier.version in versions:
+                if start.version in earlier.replaces:
+                    return True
+                versions |= {version for version in earlier.replaces if version.fails_requests}
+        return False
 
     def _check_deploy(self, deploy: Deploy, earlier: list[Deploy]) -> None:
         world, origin = self._world, deploy["origin"]

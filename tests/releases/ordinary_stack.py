@@ -210,13 +210,15 @@ class Stack:
                 if request.service == service and change in changes:
                     runtime.by_alloc[request.alloc].mark_exited(ContainerExit(1, oom=False))
 
-    def wait_until(self, condition: Callable[[], object], description: str) -> None:
-        deadline_s = self.cluster.loop.time() + MAX_WAIT_S
+    def wait_until(
+        self, condition: Callable[[], object], description: str, timeout_s: float = MAX_WAIT_S
+    ) -> None:
+        deadline_s = self.cluster.loop.time() + timeout_s
         while not condition():
             assert self.cluster.loop.time() < deadline_s, f"timeout until {description}"
             self.cluster.wait(0.25)
 
-    def settle(self) -> None:
+    def settle(self, timeout_s: float = MAX_WAIT_S) -> None:
         """Wait until no deploy or watch runs, and a poll has changed nothing."""
         cluster = self.cluster
         quiet_since_s = cluster.loop.time()
@@ -227,7 +229,7 @@ class Stack:
                 quiet_since_s = cluster.loop.time()
             return cluster.loop.time() - quiet_since_s > POLL_S + 1
 
-        self.wait_until(is_quiet, "all deploys and watches have ended")
+        self.wait_until(is_quiet, "all deploys and watches have ended", timeout_s)
 
     def find_fault(self, workload: str, version: Changes) -> Fault | None:
         name = workload.removesuffix("-staging")

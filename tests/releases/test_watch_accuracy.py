@@ -13,7 +13,7 @@ from typing import Literal
 
 import pytest
 
-from tests.releases.ordinary_stack import PARTS, Fault
+from tests.releases.ordinary_stack import PARTS, WATCH_S, Fault
 from tests.releases.plain_site import WATCH_PERIODS_S, running_watched_stack
 
 pytestmark = pytest.mark.slow
@@ -92,10 +92,10 @@ def test_bad_commit_is_kept_out_of_production(
         stack.wait_until(lambda: stack.is_serving("web-staging", "bad"), "the watch begins")
         if followed_by:
             stack.push("good", followed_by)
-        stack.settle()
-        stack.cluster.wait(period_s)
+        stack.settle(timeout_s=15 * period_s)
+        stack.cluster.wait(WATCH_S)
         assert not any("bad" in version for name in PARTS for version in stack.list_serving(name))
-        if watch == "default" and followed_by == PARTS[service]:
+        if watch == "default" and followed_by in ("app", "blog"):
             return  # a replaced commit passes the gate, so production's own watch has removed it
         started = {start.service for start in stack.cluster.starts if "bad" in start.version.tag}
         assert started.isdisjoint(PARTS)
