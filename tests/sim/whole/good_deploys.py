@@ -1,6 +1,6 @@
 """Check that good deploys survive background errors: `python -m tests.sim.whole.good_deploys [N]`.
 
-Each deploy runs in the whole-cluster simulation at 50 requests a second of which 1 % fail at random.
+Each deploy runs in the whole-cluster simulation. Of 50 requests a second, 1 % fail at random.
 Half of them have the default watch, and the others `watch_errors = 5`. Their watch is short because
 a false rollback is most likely in the first 200 requests: after those, 10 errors are not above 5 %.
 """

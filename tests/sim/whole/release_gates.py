@@ -2,8 +2,8 @@
 
 The real source controller runs on each leader. A developer pushes commits, of which some fail their
 checks and some crash on staging; a CI system reports checks; an operator approves. The invariant is
-checked against what these actors did, not against the verdicts in the log. With an even seed, staging
-has the default watch.
+checked against what these actors did, not against the verdicts in the log. With an even seed,
+staging has the default watch.
 
     python -m tests.sim.whole.release_gates --seeds 50
 """
