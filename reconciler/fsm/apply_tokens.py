@@ -19,7 +19,7 @@ from reconciler.fsm.certificate_hosts import live_service_specs
 from reconciler.fsm.events import ClusterEventData
 from reconciler.fsm.grant_scope import describe_grants
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Token
+from reconciler.fsm.state_records import EndedSession, Token
 
 _SHA256_PATTERN = re.compile(r"[0-9a-f]{64}", re.ASCII)
 
@@ -28,6 +28,8 @@ MAX_TOKENS = 1_000
 """The maximum number of tokens, because every request is checked against all of them."""
 MAX_SIGN_INS_PER_USER = 10
 """The maximum number of sign-in tokens that one user keeps, such as one per device."""
+MAX_ENDED_SESSIONS = 20
+"""For each token, because anyone who has a token can log in and out without a limit."""
 MAX_JOIN_TOKEN_USES = 253
 """The maximum number of uses of a join token; no cluster has more nodes."""
 
@@ -165,13 +167,29 @@ def revoke_token(state: State, command: c.RevokeToken) -> State:
 
 
 def record_token_use(state: State, command: c.RecordTokenUse) -> State:
-    """Set the last-use time of those of the given tokens that still exist."""
+    """Set the last-use time of those of the given tokens that still exist, and record a logout."""
     used = {
         token_id: replace(state.tokens[token_id], used_ms=state.time_ms)
         for token_id in command.ids
         if token_id in state.tokens
     }
-    return replace(state, tokens=state.tokens | used)
+    ended = {
+        token_id: unexpired
+        for token_id, sessions in state.ended_sessions.items()
+        if (unexpired := tuple(s for s in sessions if s.expires_ms >= command.forget_before_ms))
+    }
+    if session := command.ended_session:
+        ended[session.token] = _add_ended_session(ended.get(session.token, ()), session)
+    return replace(state, tokens=state.tokens | used, ended_sessions=ended)
+
+
+def _add_ended_session(
+    sessions: tuple[EndedSession, ...], added: EndedSession
+) -> tuple[EndedSession, ...]:
+    """Return a token's ended sessions, oldest first. One cut-off replaces those over the limit."""
+    ordered = sorted({*sessions, added}, key=lambda session: (session.expires_ms, session.id))
+    cutoff = [replace(session, id="") for session in ordered[:-MAX_ENDED_SESSIONS][-1:]]
+    return (*cutoff, *ordered[-MAX_ENDED_SESSIONS:])
 
 
 def set_cluster_ca(state: State, command: c.SetClusterCa) -> State:

@@ -411,6 +411,7 @@ STATE_FIELDS: dict[str, Carried | Dropped] = {
     "preview_sources": Dropped("previews are recreated from their branches"),
     "commit_images": Dropped("a restore records the images of each applied commit again"),
     "restore": Dropped("it describes one restore; the next records its own"),
+    "ended_sessions": Dropped("the new cluster has another key, so it accepts no old cookie"),
     "drill": Dropped("a drill writes no backup to the store"),
     "services": Carried(_extract_services, lambda _, backup: backup.services),
     "specs": Carried(_extract_specs, lambda _, backup: backup.specs),

@@ -1270,6 +1270,18 @@ class Token(ImmutableRecord, frozen=True, kw_only=True):
     """Its owner signed in with the role `read` too, so its grants do not limit reading."""
 
 
+class EndedSession(ImmutableRecord, frozen=True):
+    """A browser's session that has logged out. `token` is its token's id. Its cookie expires at
+    `expires_ms`.
+
+    Without an `id`, it is the token's cut-off: all of its sessions that expire by then have ended.
+    """
+
+    token: str
+    id: str
+    expires_ms: int
+
+
 UiRole = Literal["admin", "deploy", "read"]
 UI_ROLES: tuple[UiRole, ...] = ("admin", "deploy", "read")
 """The roles that a web UI user can have, most privileged first."""

@@ -22,9 +22,9 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.types import ASGIApp
 
-from reconciler.api.calls.tokens import ShowCallerToken
+from reconciler.api.calls.tokens import EndBrowserSession, ShowCallerToken
 from reconciler.api.server.audit import build_already_audited_header, get_client_ip_address
-from reconciler.api.server.auth import TokenLookup
+from reconciler.api.server.auth import SESSION_ENDED_MESSAGE, TokenLookup
 from reconciler.api.server.browser_session import (
     SESSION_TTL_MS,
     BrowserSession,
@@ -44,7 +44,13 @@ from reconciler.api.server.handlers.web_ui import OIDC_REDIRECT_PATH
 from reconciler.api.server.responses import EVENT_STREAM_MEDIA_TYPE, ClosingStreamingResponse
 from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.api.sse import add_keepalive_comments
-from reconciler.api.token_formats import derive_root_token
+from reconciler.api.token_formats import (
+    LOGIN_PREFIX,
+    derive_root_token,
+    parse_login_code,
+    remove_paste_noise,
+)
+from reconciler.api.types.tokens import SESSION_HEADER
 from reconciler.errors import MillError, NotFound
 from reconciler.fsm.secret_encryption import decrypt_latest_secret_version
 from reconciler.fsm.state import State
@@ -110,6 +116,10 @@ PROVIDER_CACHE_TTL_S = 300.0
 """How long the endpoints of an OpenID provider are cached."""
 ACCEPTED_FORM_COOKIE = "mill-done"
 """Carries the path of an accepted form across its redirect, so that the page can confirm it."""
+LOGOUT_FORMAT = 22
+"""Nodes of an older format ignore stored logouts."""
+CLI_STATE_PREFIX = "cli-"
+"""Marks the `state` of a sign-in for the CLI, whose page may be reloaded without its cookie."""
 THEMES = ("light", "dark")
 
 
@@ -200,14 +210,15 @@ class WebUiApp:
         """Start loading the templates, because a browser is about to connect."""
         _preload_templates()
 
-    def session_token(self, request: Request) -> str:
-        """Return the API token of the browser's session, to authorize a request for a container
-        shell.
+    def build_session_headers(self, request: Request) -> dict[str, str]:
+        """Return the headers that authorize a request for a container shell.
 
-        Return "" if the request is cross-origin or has no session.
+        There are none if the request is cross-origin or has no session.
         """
-        session = self._session(_BrowserRequest(request)) if self.is_same_origin(request) else None
-        return session.token if session else ""
+        api = self._session_client(_BrowserRequest(request))
+        if api is None or not self.is_same_origin(request):
+            return {}
+        return {"authorization": f"Bearer {api.token}", **api.headers}
 
     def is_same_origin(self, request: Request) -> bool:
         """Return whether a page of this web UI sent the request."""
@@ -238,13 +249,25 @@ class WebUiApp:
         return "http" if request.headers.get("x-forwarded-proto") == "http" else "https"
 
     def _session(self, browser: _BrowserRequest) -> BrowserSession | None:
-        return self.sessions.decrypt_session(
+        """Return the browser's session, unless this node knows that it has ended."""
+        session = self.sessions.decrypt_session(
             browser.cookies.get(self._cookie_name, ""), self._backend.clock.wall_ms()
         )
+        state = self._backend.ledger.state
+        if session is not None and state.ended_sessions:
+            token = self._tokens.find_by_secret_value(state.tokens.values(), session.token)
+            if token and session.has_logged_out(state, token.id):
+                return None
+        return session
 
     def _session_client(self, browser: _BrowserRequest) -> InProcessApiClient | None:
         session = self._session(browser)
-        return self._client_with_token(browser, session.token) if session else None
+        if session is None:
+            return None
+        client = self._client_with_token(browser, session.token)
+        # The API ends the session's streams, and the leader knows a logout even if this node lags.
+        client.headers[SESSION_HEADER] = self.sessions.encrypt(session)
+        return client
 
     def _client_with_token(self, browser: _BrowserRequest, token: str) -> InProcessApiClient:
         return InProcessApiClient(self._app, token, (get_client_ip_address(browser.request), 0))
@@ -275,7 +298,7 @@ class WebUiApp:
 
     async def _handle_get(self, browser: _BrowserRequest, path: str) -> Response:
         if path.startswith("/in/"):
-            return self._handle_login_link(browser, path.removeprefix("/in/"))
+            return await self._handle_login_link(browser, path.removeprefix("/in/"))
         if path == "/sign-in":
             return await self._start_sign_in(browser)
         if path == OIDC_REDIRECT_PATH:
@@ -323,8 +346,12 @@ class WebUiApp:
             )
         except ApiResponseError as error:
             if error.status == 401:
-                notice = " Nothing was changed." if refusal else ""
-                message = capitalize_and_add_period(error.what) + notice
+                message = capitalize_and_add_period(error.what)
+                if refusal:
+                    message += " Nothing was changed."
+                elif form_result and form_result.warnings:  # the user has revoked their own token
+                    lines = (form_result.message, *form_result.warnings)
+                    message = " ".join(map(capitalize_and_add_period, lines))
                 return self._login_page(
                     browser, message, 401 if refusal else 200, f"{path}?{urlencode(query)}"
                 )
@@ -454,7 +481,7 @@ class WebUiApp:
         match path:
             case "/login":
                 return await self._handle_login(
-                    browser, form.get("token", "").strip(), form.get("next", "")
+                    browser, form.get("token", "").strip(), form.get("next", ""), "a token"
                 )
             case "/logout":
                 return await self._handle_logout(browser)
@@ -463,37 +490,69 @@ class WebUiApp:
             case _:
                 return await self._handle_action(browser, path, form)
 
-    async def _handle_login(self, browser: _BrowserRequest, token: str, target: str) -> Response:
+    async def _handle_login(
+        self, browser: _BrowserRequest, token: str, target: str, method: str
+    ) -> Response:
+        """Start a session. `token` may also be a login code, or a line that contains one."""
         try:
-            await self._client_with_token(browser, token).call(ShowCallerToken())
-        except ApiResponseError as error:
+            if LOGIN_PREFIX in remove_paste_noise(token):
+                token = parse_login_code(token).token
+            caller = await self._client_with_token(browser, token).call(ShowCallerToken())
+        except MillError as error:
+            self._auditor.record_refusal(browser.request, "", error)
             return self._login_page(browser, f"{error.what}.", error.status, target)
-        return self._set_session_cookie(
-            _redirect(sanitize_link_target(target)), token, owns_token=False
-        )
+        detail = f"web UI with {method}, role {caller.role}"
+        self._auditor.record(browser.request, "Sign in", caller.name, caller.id, detail=detail)
+        # A second login renews the session, so that a logout also ends the shells of earlier tabs.
+        previous = self._session(browser)
+        key = previous.key if previous and previous.token == token else ""
+        response = _redirect(sanitize_link_target(target))
+        return self._set_session_cookie(response, token, owns_token=False, key=key)
 
-    def _handle_login_link(self, browser: _BrowserRequest, sealed: str) -> Response:
-        session = self.sessions.decrypt_session(sealed, self._backend.clock.wall_ms())
-        if session is None:
-            return self._login_page(
-                browser, "The sign-in link is invalid or has expired. Run mill open again.", 401
+    async def _handle_login_link(self, browser: _BrowserRequest, code: str) -> Response:
+        token = self._backend.login_links.redeem(code, self._backend.clock.wall_ms())
+        if not token:
+            message = (
+                "The sign-in link was already used, has expired, or belongs to another node. Run "
+                "mill open again."
             )
-        return self._set_session_cookie(_redirect("/"), session.token, owns_token=False)
+            return self._login_page(browser, message, 401)
+        return await self._handle_login(browser, token, "/", "a link")
 
     async def _handle_logout(self, browser: _BrowserRequest) -> Response:
+        """End the session. The cookie is deleted even if that fails: the user may be leaving."""
         session = self._session(browser)
-        if session is not None and session.own:
-            from reconciler.api.server.sign_on_tokens import end_session
-
-            with contextlib.suppress(ApiResponseError):  # The token is already revoked.
-                token_info = await self._client_with_token(browser, session.token).call(
-                    ShowCallerToken()
-                )
-                await end_session(self._admin_client(browser), token_info.id)
-                self._auditor.record(browser.request, "Sign out", token_info.name, token_info.id)
         response = _redirect("/login")
+        if session is not None and (failure := await self._end_session(browser, session)):
+            message = (
+                f"This browser is logged out, but {failure}. Close its other tabs. The session's "
+                "shells, and any copy of its cookie, may work until "
+                f"{format_rfc3339(session.until_ms)[11:16]} UTC, or until its token is revoked."
+            )
+            response = self._login_page(browser, message, 503)
         response.delete_cookie(self._cookie_name, secure=True, httponly=True, samesite="lax")
         return response
+
+    async def _end_session(self, browser: _BrowserRequest, session: BrowserSession) -> str:
+        """End a session on every node. Return "", or the reason why it may still work."""
+        api = self._client_with_token(browser, session.token)
+        nodes = self._backend.ledger.state.nodes.values()
+        outdated = [node.name for node in nodes if node.format < LOGOUT_FORMAT and not session.own]
+        try:
+            if session.own:
+                from reconciler.api.server.sign_on_tokens import end_session
+
+                caller = await api.call(ShowCallerToken())
+                await end_session(self._admin_client(browser), caller.id)
+                self._auditor.record(browser.request, "Sign out", caller.name, caller.id)
+            else:
+                await api.call(EndBrowserSession(self.sessions.encrypt(session)))
+        except ApiResponseError as error:
+            if error.status in (401, 404):  # the session or its token has already ended
+                return ""
+            cause = "the leader runs an older version" if error.status == 405 else error.what
+            return f"the logout could not be stored: {cause}"
+        return f"the older version on {', '.join(outdated)} ignores logouts" if outdated else ""
 
     # -- sign-in with OpenID Connect ---------------------------------------------------------------
 
@@ -537,7 +596,8 @@ class WebUiApp:
                 browser, error, target, is_for_cli=is_cli_login(query)
             )
         pending = create_pending_sign_in(backend.clock.wall_ms(), backend.random_bytes)
-        pending = replace(pending, target=target, cli=cli)
+        state = CLI_STATE_PREFIX + pending.state if cli else pending.state
+        pending = replace(pending, state=state, target=target, cli=cli)
         response = _redirect(
             build_authorization_url(provider, config, pending, self._build_callback_url(browser))
         )
@@ -561,12 +621,19 @@ class WebUiApp:
         pending = self.sessions.decrypt_cookie(
             PendingSignIn, browser.cookies.get(cookie_name, ""), self._backend.clock.wall_ms()
         )
+        state = browser.request.query_params.get("state", "")
+        if pending is None and state.startswith(CLI_STATE_PREFIX):
+            message = (
+                "This sign-in is over, or was started in another browser. If the command line is "
+                "still waiting, run mill login --sso again."
+            )
+            return self._respond_with_message(browser, "Sign-in is over", message, status=403)
         user = ""
         try:
             config = self._get_provider_settings()
-            if pending is None or browser.request.query_params.get("state") != pending.state:
+            if pending is None or state != pending.state:
                 raise SignInDeniedError(
-                    "the sign-in was started in another browser, or has expired",
+                    "the sign-in was started in another browser or tab, or has expired",
                     hint="sign in again",
                 )
             claims = await self._fetch_claims(browser, config, pending)
@@ -688,8 +755,11 @@ class WebUiApp:
 
     # -- sessions ------------------------------------------------------------------------------
 
-    def _set_session_cookie(self, response: Response, token: str, *, owns_token: bool) -> Response:
-        session = BrowserSession(token, self._backend.clock.wall_ms() + SESSION_TTL_MS, owns_token)
+    def _set_session_cookie(
+        self, response: Response, token: str, *, owns_token: bool, key: str = ""
+    ) -> Response:
+        until_ms = self._backend.clock.wall_ms() + SESSION_TTL_MS
+        session = BrowserSession(token, until_ms, owns_token, key or secrets.token_hex(8))
         response.set_cookie(
             self._cookie_name,
             self.sessions.encrypt(session),
@@ -712,7 +782,8 @@ class WebUiApp:
         """
         api = self._session_client(browser)
         if api is None:
-            return _redirect(add_link_target("/login", form.get("page", "")))
+            message = f"{capitalize_and_add_period(SESSION_ENDED_MESSAGE)} Nothing was changed."
+            return self._login_page(browser, message, 401, form.get("page", ""))
         page = _split_url(form.get("page", ""))
         if not re.fullmatch(r"/[a-z][\w/.-]*", page.path) or not self.is_ui_path(page.path):
             page = urlsplit(get_page_of_form(path))
@@ -732,7 +803,7 @@ class WebUiApp:
                 state = await self._fetch_cluster_state(api, path)
                 check_form_target(state, call, form.get("expected", ""))
             try:
-                deploy = await submit_form(api, call, form)
+                deploy, warnings = await submit_form(api, call, form)
             finally:  # The form has changed the plans, or was refused for an outdated one.
                 self._waiting_plans.forget(path.split("/")[2])
         except ApiResponseError as error:
@@ -741,6 +812,9 @@ class WebUiApp:
             )
         if deploy:
             return _redirect(f"/deploys/{deploy}")
+        if warnings:  # they would not fit into a cookie
+            result = build_acceptance(path, warnings)
+            return await self._respond_with_page(browser, api, page.path, query, form_result=result)
         response = _redirect(PageRequest(page.path, query).url)
         response.set_cookie(
             ACCEPTED_FORM_COOKIE, quote(path, safe=""), max_age=30, httponly=True, samesite="strict"

@@ -43,16 +43,18 @@ class FormResult(msgspec.Struct, frozen=True):
     subject: str
     message: str = ""
     error: MillError | None = None
+    warnings: tuple[str, ...] = ()
 
 
 def build_refusal(path: str, error: MillError) -> FormResult:
     return FormResult(_split_form_path(path)[0], error=error)
 
 
-def build_acceptance(path: str) -> FormResult | None:
+def build_acceptance(path: str, warnings: tuple[str, ...] = ()) -> FormResult | None:
     """Return the result of the accepted form at `path`, or None if there is no such form."""
     subject, action = _split_form_path(path)
-    return FormResult(subject, _MESSAGE_BY_ACTION[action]) if action in _MESSAGE_BY_ACTION else None
+    message = _MESSAGE_BY_ACTION.get(action)
+    return FormResult(subject, message, warnings=warnings) if message else None
 
 
 def _split_form_path(path: str) -> tuple[str, str]:

@@ -21,7 +21,7 @@ MAX_REFUSALS = 20
 
 
 class SignOnAuditor:
-    """Writes one node's audit records about single sign-on."""
+    """Writes one node's audit records about logins, with a token or with single sign-on."""
 
     def __init__(self, backend: ApiServerDependencies) -> None:
         self._backend = backend
@@ -61,6 +61,7 @@ class SignOnAuditor:
         status: int = HTTPStatus.OK,
     ) -> None:
         backend = self._backend
+        path = request.scope["path"]
         if backend.audit is not None:
             backend.audit.write(
                 AuditRow(
@@ -70,7 +71,7 @@ class SignOnAuditor:
                     token=token_id,
                     address=get_client_ip_address(request),
                     method=request.method,
-                    path=request.scope["path"],
+                    path="/in/" if path.startswith("/in/") else path,  # omit a link's code
                     what=action,
                     name="",
                     detail=detail,

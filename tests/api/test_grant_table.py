@@ -104,7 +104,8 @@ KINDS = {
 
 READS = """
     CheckLiveness CheckReadiness CreateLoginLink DownloadClusterCa DownloadDeployReceipts
-    DownloadOpenApi ExportClusterFile ExportMetrics FindHotfixBase FollowDeploy ListAlarmHistory
+    DownloadOpenApi EndBrowserSession
+    ExportClusterFile ExportMetrics FindHotfixBase FollowDeploy ListAlarmHistory
     ListAlarms ListChanges ListDeploys ListEvents ListHostFolders ListHotfixes ListImages ListNodes
     ListPipelines ListRegistries ListReleases ListReportedChecks ListRoutes ListSecrets ListServices
     ListSources ListTasks ListVolumes PlanClusterFile PlanRollbackWithData

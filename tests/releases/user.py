@@ -96,6 +96,10 @@ class User:
         data = {name: value for name, value in (fields | changes).items() if changes.get(name, 1)}
         return self._send("POST", form.attributes["action"], {"cookie": self._sign_in()}, data)
 
+    def log_out(self) -> None:
+        self._send("POST", "/logout", {"cookie": self._sign_in()})
+        self._cookie = ""
+
     def _sign_in(self) -> str:
         if not self._cookie:
             response = self._send("POST", "/login", {}, {"token": self._token})

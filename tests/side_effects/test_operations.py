@@ -94,6 +94,7 @@ ROWS = (
     Row("mill token revoke ada", "ada:tokens.*"),
     Row("mill token revoke --user bob --created --yes", "bob:tokens.*"),
     Row("POST /v1/session {}"),
+    Row("DELETE /v1/session {}", error="no session"),
     Row("POST /v1/login {}", error="code"),
     Row("mill ui set --host mill.example.com", "api:pages:edge.routes"),
     Row("mill access set team --group team --project blog"),

@@ -55,6 +55,7 @@ IGNORED_FACTS = (
     "replaced_versions",
     "upgrades",
     "tolerated_image_volumes",
+    "ended_sessions",
 )
 """The parts of the state that follow from fields which an older release ignores."""
 
@@ -276,6 +277,15 @@ def test_release_of_an_earlier_commit_keeps_the_way_back(tmp_path: Path) -> None
         stack.user.read(f"mill git release prod --commit {commits[0]}")
         stack.settle()
         state = stack.cluster.processes[stack.cluster.log.leader].node.ledger.state
+    assert replay_in_release(tmp_path, LAST_RELEASE_COMMIT, stack.cluster, state) == []
+
+
+def test_logout_keeps_the_way_back(tmp_path: Path) -> None:
+    files = {"app.mill": FILES["app.mill"].replace("; standby = true", "")}
+    with running_stack(tmp_path, "", files) as stack:
+        stack.user.log_out()
+        state = stack.cluster.processes[stack.cluster.log.leader].node.ledger.state
+    assert state.ended_sessions
     assert replay_in_release(tmp_path, LAST_RELEASE_COMMIT, stack.cluster, state) == []
 
 

@@ -292,7 +292,7 @@ async def test_open_page_reports_lost_connection_and_reconnects(
         page.wait_until("stream.readyState === 1")
         cluster.clock.advance(7 * 86_400)
         run_on_loop(trigger_update("later"))
-        page.wait_until("live.textContent.startsWith('Your session expired')")
+        page.wait_until("live.textContent.startsWith('Your session ended')")
 
     await asyncio.to_thread(watch)
 

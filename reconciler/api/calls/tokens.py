@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from reconciler.api.calls import Call, Query, Route
-from reconciler.api.types.answers import DeletedResourceResponse
+from reconciler.api.calls import Call, Header, Query, Route
+from reconciler.api.types.answers import ApiResponse, DeletedResourceResponse
 from reconciler.api.types.tokens import (
+    SESSION_HEADER,
     CallerTokenResponse,
     CreateTokenRequest,
     CreateTokenResponse,
@@ -23,7 +24,7 @@ class ShowCallerToken(Call[CallerTokenResponse], frozen=True):
 
 
 class CreateLoginLink(Call[LoginLinkResponse], frozen=True):
-    """Create a login link for the web UI, valid for one minute."""
+    """Create a login link for the web UI, valid once and for one minute at this node."""
 
     route = Route(
         "POST",
@@ -34,6 +35,18 @@ class CreateLoginLink(Call[LoginLinkResponse], frozen=True):
         checks_service_scope=True,
         audit_exempt=True,
     )
+
+
+class EndBrowserSession(Call[ApiResponse], frozen=True):
+    """Sign out of the web UI."""
+
+    route = Route(
+        "DELETE",
+        "/v1/session",
+        role="read",
+        headers=(Header("cookie", SESSION_HEADER, "the session", "The session's cookie"),),
+    )
+    cookie: str
 
 
 class ListTokens(Call[TokenList], frozen=True):

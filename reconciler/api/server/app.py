@@ -22,6 +22,7 @@ from reconciler.api.calls.tokens import ShowCallerToken
 from reconciler.api.server.audit import AuditAction, write_audit_record_for_request
 from reconciler.api.server.auth import (
     TokenLookup,
+    check_session_not_ended,
     check_token_may_call_endpoint,
     check_token_not_expired,
     parse_bearer_token,
@@ -274,7 +275,7 @@ class ApiApp:
             errors_as_frame = ERRORS_AS_FRAME in scope["query_string"].split(
                 b"&"
             ) and self._ui.is_same_origin(request)
-            request = self._exec_request(request, self._ui.session_token(request))
+            request = self._exec_request(request, self._ui.build_session_headers(request))
         response = await self._handle_api_request(request)
         authorized = response is not None and response.status_code == HTTPStatus.OK
         exec_request = (
@@ -307,15 +308,16 @@ class ApiApp:
             self.server_context.backend,
             request.scope["mill.token"],
             parse_bearer_token(request.headers),
+            request.headers,
         )
         await exec_sessions.relay_exec_websocket(
             self.server_context, admitted, exec_request, receive, send, token_invalidated
         )
 
-    def _exec_request(self, shell: Request, token: str) -> Request:
+    def _exec_request(self, shell: Request, session_headers: dict[str, str]) -> Request:
         """Translate a web shell's handshake into the API call. Browsers cannot set its headers."""
         scope = shell.scope
-        authorization = (b"authorization", f"Bearer {token}".encode())
+        added = [(name.encode(), value.encode()) for name, value in session_headers.items()]
         query = [item for item in scope["query_string"].split(b"&") if item != ERRORS_AS_FRAME]
         return Request(
             {
@@ -323,7 +325,7 @@ class ApiApp:
                 "path": exec_sessions.EXEC_ENDPOINT.path.partition("{")[0]
                 + scope["path"].removeprefix(SHELL_PATH_PREFIX),
                 "query_string": b"&".join(query),
-                "headers": [*scope["headers"], authorization],
+                "headers": [*added, *scope["headers"]],  # the first of a name counts
             },
             _receive_empty_body,
         )
@@ -518,6 +520,7 @@ class _Authenticator:
                 raise error
         else:
             check_token_not_expired(token, backend.clock.wall_ms())
+            check_session_not_ended(backend, token, request.headers)
             backend.token_usage.record_use(token.id)
         return token
 

@@ -19,6 +19,7 @@ from starlette.responses import Response
 from reconciler.api.server.deploy_events import DEPLOY_HEADER
 from reconciler.api.server.endpoint_definitions import Endpoint
 from reconciler.api.server.server_dependencies import ApiServerDependencies
+from reconciler.api.token_formats import API_TOKEN_PREFIX, MAX_NAME_CHARS
 from reconciler.api.types.tokens import REASON, AuditRow
 from reconciler.fsm.state_records import Token
 from reconciler.util.clock import format_rfc3339
@@ -180,6 +181,15 @@ def get_client_ip_address(request: Request) -> str:
     return request.headers.get("x-forwarded-for", "").rpartition(",")[2].strip() or "this machine"
 
 
+def format_user_names(request: Request) -> str:
+    """Return the names in a request that revokes a user, without any token pasted by mistake."""
+    return ", ".join(
+        name[:MAX_NAME_CHARS]
+        for name in request.query_params.getlist("user")
+        if "@" in name or (len(name) <= MAX_NAME_CHARS and API_TOKEN_PREFIX not in name)
+    )
+
+
 class _CreatedObject(msgspec.Struct):
     """The name or ID of a newly created object, as found in a response body."""
 
@@ -188,10 +198,12 @@ class _CreatedObject(msgspec.Struct):
 
 
 def _object_name(request: Request, response: Response | None) -> str:
-    """Return the name of the affected object: from the path, or from the response if it was just
-    created.
+    """Return the name of the affected object: from the path or the query, or from the response if
+    it was just created.
     """
     path_values = [str(value) for value in request.scope.get("path_params", {}).values()]
+    if not path_values and (users := format_user_names(request)):
+        return users
     body = getattr(response, "body", b"")
     if not path_values and response is not None and response.status_code < 400 and body:
         with suppress(*DECODE_ERRORS):

@@ -173,7 +173,8 @@ def _matches_query(row: AuditRow, query: AuditQuery) -> bool:
     return (
         row.at >= query.since
         and (query.by in ("", row.token) or fold_ascii_case(query.by) == fold_ascii_case(row.by))
-        and query.name in ("", row.name, *row.services, _find_service_of_container(row))
+        and query.name
+        in ("", row.name, *row.name.split(", "), *row.services, _find_service_of_container(row))
     )
 
 

@@ -14,6 +14,7 @@ import msgspec
 from starlette.datastructures import Headers
 
 from reconciler.api.calls import Route
+from reconciler.api.server.browser_session import SessionCookieCipher
 from reconciler.api.server.endpoint_definitions import Endpoint
 from reconciler.api.server.error_responses import ForbiddenError, UnauthorizedError
 from reconciler.api.server.grant_routes import is_route_open_to_grant
@@ -21,6 +22,7 @@ from reconciler.api.server.permission_messages import describe_endpoint_action
 from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.api.sse import TOKEN_EXPIRED_MESSAGE, TOKEN_REVOKED_MESSAGE
 from reconciler.api.token_formats import derive_root_token
+from reconciler.api.types.tokens import SESSION_HEADER
 from reconciler.errors import Unavailable
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import ROOT_TOKEN_ID, Token, TokenPermission
@@ -139,6 +141,24 @@ def check_token_not_expired(token: Token, now_ms: int) -> None:
         raise UnauthorizedError(TOKEN_EXPIRED_MESSAGE, challenge=_INVALID_TOKEN_CHALLENGE)
 
 
+SESSION_ENDED_MESSAGE = "your session has ended"
+
+
+def has_session_ended(backend: ApiServerDependencies, token: Token, headers: Headers) -> bool:
+    """Return whether the web UI sent a request for a session that has logged out or expired."""
+    if not (cookie := headers.get(SESSION_HEADER)):
+        return False
+    cipher = SessionCookieCipher(backend.cluster_key)
+    session = cipher.decrypt_session(cookie, backend.clock.wall_ms())
+    return session is None or session.has_logged_out(backend.ledger.state, token.id)
+
+
+def check_session_not_ended(backend: ApiServerDependencies, token: Token, headers: Headers) -> None:
+    """Raise a 401 error if the request belongs to a browser's session that has ended."""
+    if has_session_ended(backend, token, headers):
+        raise UnauthorizedError(SESSION_ENDED_MESSAGE, challenge=_INVALID_TOKEN_CHALLENGE)
+
+
 TOKEN_RECHECK_INTERVAL_S = 1.0
 """How soon an open stream or session is closed after its token is revoked or expires."""
 MAX_UNKNOWN_TOKEN_CHECKS = 10
@@ -147,9 +167,13 @@ MAX_UNKNOWN_TOKEN_CHECKS = 10
 
 
 async def wait_until_token_invalid(
-    backend: ApiServerDependencies, token: Token | None, presented: str = ""
+    backend: ApiServerDependencies,
+    token: Token | None,
+    presented: str = "",
+    headers: Headers | None = None,
 ) -> str:
-    """Wait until a token is revoked or expires, and return the reason.
+    """Wait until a token is revoked or expires, or the browser's session in the request's `headers`
+    ends, and return the reason.
 
     If `token` is None, this node has not replicated it yet, and looks it up by `presented`.
     """
@@ -168,6 +192,8 @@ async def wait_until_token_invalid(
                 return TOKEN_REVOKED_MESSAGE
             if 0 < current.expires_ms <= backend.clock.wall_ms():
                 return TOKEN_EXPIRED_MESSAGE
+        if token and headers and has_session_ended(backend, token, headers):
+            return SESSION_ENDED_MESSAGE
         await asyncio.sleep(TOKEN_RECHECK_INTERVAL_S)
 
 

@@ -1,7 +1,7 @@
 """Web UI sessions: the user's token, encrypted into a cookie with a key that every node has.
 
-Any node can therefore serve a session without storing anything. A session ends when its token does,
-or after 12 hours. The browser never sees the token.
+Any node can therefore start and serve a session without storing anything. A session ends when its
+token does, after 12 hours, or with a logout, which is stored. The browser never sees the token.
 """
 
 from __future__ import annotations
@@ -10,15 +10,19 @@ import base64
 import hashlib
 import hmac
 import os
+import secrets
 from typing import TypeVar
 
 import msgspec
 
 from reconciler.fsm.secret_encryption import NONCE_BYTES, decrypt_file_data, encrypt_file_data
+from reconciler.fsm.state import State
 
 SESSION_TTL_MS = 12 * 3_600_000
 LOGIN_LINK_TTL_MS = 60_000
 """How long the login link from `mill open` is valid."""
+MAX_LOGIN_LINKS = 20
+"""For each token, so that no user can displace the links of another."""
 SEALED_LOGIN_TTL_MS = 5 * 60_000
 """How long the code for `mill login --sso` is valid."""
 MAX_COOKIE_CHARS = 4_000
@@ -33,6 +37,40 @@ class BrowserSession(msgspec.Struct, frozen=True):
     token: str
     until_ms: int
     own: bool = False
+    id: str = ""
+
+    @property
+    def key(self) -> str:
+        """Return the name under which a logout is stored. A cookie from before 0.22.0 has no id."""
+        return self.id or str(self.until_ms)
+
+    def has_logged_out(self, state: State, token_id: str) -> bool:
+        return any(
+            ended.id == self.key if ended.id else self.until_ms <= ended.expires_ms
+            for ended in state.ended_sessions.get(token_id, ())
+        )
+
+
+class LoginLinks:
+    """The unused links that this node has made for `mill open`."""
+
+    def __init__(self) -> None:
+        self._links: dict[str, tuple[str, int]] = {}
+
+    def create(self, token: str, now_ms: int) -> str:
+        """Return the code of a new link."""
+        self._links = {code: link for code, link in self._links.items() if now_ms < link[1]}
+        own_codes = [code for code, link in self._links.items() if link[0] == token]
+        if len(own_codes) >= MAX_LOGIN_LINKS:
+            del self._links[own_codes[0]]
+        code = secrets.token_urlsafe()
+        self._links[code] = token, now_ms + LOGIN_LINK_TTL_MS
+        return code
+
+    def redeem(self, code: str, now_ms: int) -> str:
+        """Use up a link and return its token, or "" if it is unknown or has expired."""
+        token, until_ms = self._links.pop(code, ("", 0))
+        return token if now_ms < until_ms else ""
 
 
 class CliLoginRequest(msgspec.Struct, frozen=True):

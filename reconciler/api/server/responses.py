@@ -64,7 +64,11 @@ def event_stream_response(
     """
     server_context = ctx.server_context
     token_invalidated = (
-        partial(wait_until_token_invalid, server_context.backend, ctx.token) if ctx.token else None
+        partial(
+            wait_until_token_invalid, server_context.backend, ctx.token, "", ctx.request.headers
+        )
+        if ctx.token
+        else None
     )
     return ClosingStreamingResponse(
         add_keepalive_comments(

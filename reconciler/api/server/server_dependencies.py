@@ -13,6 +13,7 @@ import msgspec
 from reconciler.alarms.incident_memory import IncidentMemory
 from reconciler.alarms.notifier import AlarmNotifier
 from reconciler.api.server.audit_log import AuditLog
+from reconciler.api.server.browser_session import LoginLinks
 from reconciler.api.server.cluster_log_reader import ClusterLogReader
 from reconciler.api.server.git_source_operations import GitSourceOperations
 from reconciler.api.server.node_health_view import NodeHealthView
@@ -72,6 +73,7 @@ class ApiServerDependencies(msgspec.Struct, frozen=True):
     backups: Callable[[], BackupOperations | None] = lambda: None
     volumes: Callable[[], VolumeOperations | None] = lambda: None
     token_usage: TokenUsageTracker = msgspec.field(default_factory=TokenUsageTracker)
+    login_links: LoginLinks = msgspec.field(default_factory=LoginLinks)
     images: ClusterImageRegistry | None = None
     build_lines: BuildOutputReader | None = None
     repositories: HostedRepositories | None = None

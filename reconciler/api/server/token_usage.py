@@ -6,16 +6,26 @@ import structlog
 
 from reconciler.alarms.expiry_rules import is_token_expiring
 from reconciler.errors import MillError
+from reconciler.fsm.apply_clock import CLOCK_TOLERANCE_MS
 from reconciler.fsm.commands import RecordTokenUse
 from reconciler.fsm.state import State
+from reconciler.fsm.state_records import EndedSession
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.util.aligned_timers import sleep_until_next_tick
+from reconciler.util.clock_jumps import settled_time_ms
 
 log = structlog.get_logger()
 TOKEN_USE_RESOLUTION_MS = 3_600_000
 """A token in constant use adds only one small log entry per hour."""
 TOKEN_USE_FLUSH_INTERVAL_S = 60.0
 CHECKS_PER_FLUSH = 15
+
+
+def build_token_use(
+    ids: tuple[str, ...], now_ms: int, ended: EndedSession | None = None
+) -> RecordTokenUse:
+    """Return the command that records uses or a logout, and forgets the expired logouts."""
+    return RecordTokenUse(ids, ended, settled_time_ms(now_ms) - CLOCK_TOLERANCE_MS)
 
 
 class TokenUsageTracker:
@@ -62,6 +72,6 @@ class TokenUsageTracker:
             due = self.pop_recently_used_token_ids(ledger.state, ledger.clock.wall_ms())
             if due:
                 try:
-                    await ledger.propose_command(RecordTokenUse(due))
+                    await ledger.propose_command(build_token_use(due, ledger.clock.wall_ms()))
                 except MillError as error:
                     log.info("token_uses_not_kept", reason=error.what)

@@ -25,8 +25,11 @@ class WebUi(Protocol):
     async def handle_request(self, request: Request) -> Response:
         """Handle a request for a page, a static file or a form."""
 
-    def session_token(self, request: Request) -> str:
-        """Return the session's API token, or "" if there is none or the request is cross-origin."""
+    def build_session_headers(self, request: Request) -> dict[str, str]:
+        """Return the headers that authenticate an API call for the request's session.
+
+        There are none if the request has no session or is cross-origin.
+        """
 
     def is_same_origin(self, request: Request) -> bool:
         """Return whether a page of this web UI sent the request."""

@@ -109,7 +109,7 @@ function listen() {
   stream.addEventListener("over", () => {
     isSessionOver = true;
     connect();
-    live.innerHTML = `Your session expired at ${formatTime()}. This page is no longer updated. <a>Log in again</a>`;
+    live.innerHTML = `Your session ended at ${formatTime()}. This page is no longer updated. <a>Log in again</a>`;
     live.querySelector("a").href = `/login?${new URLSearchParams({ next: location.pathname + location.search + location.hash })}`;
   });
   stream.onerror = () => {
