@@ -85,7 +85,6 @@ nav:
       - Move from Heroku or Dokku: guides/heroku.md
       - HTTPS: guides/https.md
       - Behind a load balancer or CDN: guides/load-balancer.md
-      - Secrets: guides/secrets.md
       - Rollbacks and hotfixes: guides/rollbacks-and-hotfixes.md
       - Workers and scheduled jobs: guides/workers.md
       - Previews: guides/previews.md

@@ -166,17 +166,6 @@ guides/rotation.md:
   afterwards: >-
     password authentication failed, postgres_password change no effect, old password after restore
 
-guides/secrets.md:
-  "": >-
-    credentials, sensitive values, where to keep passwords
-  add-a-secret-by-hand: >-
-    add secret, set secret, create secret, secret environment variable, password in env, use secret in manifest, rails
-    master key, pass api key to app, store api key for app, secrets not in git, keep passwords out of git, secrets
-    without committing them
-  update-a-secret-without-a-rebuild: >-
-    update secret, change secret, rotate secret, rotate api key, secret not updated, old secret still used, outdated
-    secret, reload secrets, change secret without redeploy, new secret not picked up, change third-party api key
-
 guides/several-stacks.md:
   give-each-stack-a-project: >-
     two compose stacks, two databases same name, multiple projects, stacks side by side
@@ -1557,7 +1546,10 @@ reference/route-access.md:
 
 reference/secrets.md:
   store-a-secret: >-
-    secrets, secret management, kamal secrets, print secrets, show secret value, where to store secret values
+    secrets, secret management, kamal secrets, print secrets, show secret value, where to store secret values, add
+    secret, set secret, create secret, secret environment variable, password in env, use secret in manifest, rails
+    master key, pass api key to app, store api key for app, secrets not in git, keep passwords out of git, secrets
+    without committing them
   generate-a-password-or-key: >-
     generate secret, random password, secret_key_base, django secret_key, openssl rand, random string, jwt secret,
     hex key
@@ -1586,6 +1578,11 @@ reference/secrets.md:
     adapter, sync secrets, secrets when running mill in docker
   if-a-secret-is-not-found: >-
     secret not found in github actions, secrets precedence, missing secret, secret is empty, secret not found
+  "": >-
+    credentials, sensitive values, where to keep passwords
+  change-a-stored-secret: >-
+    update secret, change secret, rotate secret, rotate api key, secret not updated, old secret still used, outdated
+    secret, reload secrets, change secret without redeploy, new secret not picked up, change third-party api key
 
 reference/security.md:
   "": >-

@@ -29,7 +29,7 @@ _LOADED_FROM_OTHER_HOST_RE = re.compile(
 )
 FIRST_RESULTS = {
     "accessory": "other-tools.html#accessories-and-roles",
-    "add a secret": "guides/secrets.html#add-a-secret-by-hand",
+    "add a secret": "secrets.html#store-a-secret",
     "bad gateway": "troubleshooting/http-errors.html#requests-get-502-503-or-504",
     "basic auth": "route-access.html#protect-a-site-with-a-password",
     "build arguments": "builds.html#pass-build-arguments-and-secrets",
