@@ -87,7 +87,6 @@ nav:
       - Behind a load balancer or CDN: guides/load-balancer.md
       - Rollbacks and hotfixes: guides/rollbacks-and-hotfixes.md
       - Workers and scheduled jobs: guides/workers.md
-      - Previews: guides/previews.md
       - Deploy from CI: guides/ci.md
       - A monorepo: guides/monorepo.md
       - Several stacks: guides/several-stacks.md

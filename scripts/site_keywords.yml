@@ -141,10 +141,6 @@ guides/move-servers.md:
   test-a-providers-snapshot: >-
     clone server, boot snapshot copy, test vps snapshot
 
-guides/previews.md:
-  "": >-
-    preview tutorial, previews step by step
-
 guides/remove-a-project.md:
   "": >-
     tear down stack, offboard client, compose down -v, remove everything of an app
@@ -1427,7 +1423,7 @@ reference/previews.md:
     review apps, preview, preview deployments, pr preview, preview environments, ephemeral environments, merge request
     preview, feature branch url, preview url, limit previews, preview lifetime, branch subdomain, pull request
     environment, branch deployments, deploy every pull request, deploy feature branch to subdomain, temporary
-    environment per branch, preview deployments private repo deploy key
+    environment per branch, preview deployments private repo deploy key, preview tutorial, previews step by step
   adapt-the-app-to-a-preview: >-
     preview env vars, detect preview, mill_preview, branch name variable, cron in previews, different variables for
     previews, preview environment variables, override variable in preview, review app env variables setup script, review

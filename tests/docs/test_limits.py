@@ -38,7 +38,6 @@ _SINGLETON_GRACE_S = alloc_supervisor.LEASE_EXPIRY_GRACE_S
 
 PHRASES_BY_PAGE = {
     "start/git": [f"the branch `main` every {_POLL_S} s"],
-    "guides/previews": [f"a preview {_PREVIEWS.lifetime_ms // _DAY_MS} days after its last commit"],
     "troubleshooting/failures": [
         f"the limit of {oci_runtime_spec.MAX_PIDS:,} processes",
         f"each service's last {apply_deploys.RETAINED_REVISIONS} revisions",
@@ -93,6 +92,7 @@ PHRASES_BY_PAGE = {
         f"A node has at most {apply_placement.MAX_LABELS_PER_NODE}.",
     ],
     "reference/previews": [
+        f"happens {_PREVIEWS.lifetime_ms // _DAY_MS} days after its last commit",
         f"| `--max N` | {_PREVIEWS.max_previews} |",
         f"| `--lifetime TIME` | `{_PREVIEWS.lifetime_ms // _DAY_MS}d` |",
         f"| `--max-capacity PERCENT` | {_PREVIEWS.room_percent} |",

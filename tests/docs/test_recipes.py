@@ -32,12 +32,6 @@ SAME_STEPS = {
         "reference/machines.md#make-the-cluster-highly-available",
         "reference/machines.md#remove-a-server",
     ),
-    "guides/previews.md#allow-the-secrets-that-it-needs": (
-        "reference/previews.md#let-previews-use-secrets",
-    ),
-    "guides/previews.md#turn-previews-on": (
-        "reference/previews.md#protect-previews-with-a-password",
-    ),
     "reference/backups.md#if-the-volumes-machine-is-gone": (
         "troubleshooting/index.md#a-node-died",
     ),
@@ -49,6 +43,9 @@ SAME_STEPS = {
     ),
     "reference/images.md#free-disk-space": (
         "reference/monitoring.md#get-warned-before-a-disk-or-memory-is-full",
+    ),
+    "reference/previews.md#deploy-a-preview-for-each-branch": (
+        "reference/previews.md#protect-previews-with-a-password",
     ),
     "reference/projects.md#limit-a-token-or-a-source-to-a-project": (
         "guides/several-stacks.md#limit-who-changes-a-stack",

@@ -200,10 +200,10 @@ async def share_secrets_with_staging(shop: BusyShop) -> None:
 
 async def run_previews(shop: BusyShop) -> None:
     host = "feature-login.preview.example.com"
-    await shop.follow("docs/guides/previews.md#turn-previews-on", {" prod ": " shop "})
+    await shop.follow("docs/reference/previews.md#deploy-a-preview-for-each-branch")
     await shop.follow(
-        "docs/guides/previews.md#allow-the-secrets-that-it-needs",
-        {" prod ": " shop ", "maps.key,ghcr": "db.password-shop,key-shop,smtp.key-shop"},
+        "docs/reference/previews.md#let-previews-use-secrets",
+        {"maps.key,ghcr": "db.password-shop,key-shop,smtp.key-shop"},
     )
     await shop.run("mill volume backup db-data-shop")
     await shop.follow("docs/reference/previews.md#choose-a-previews-database-contents")
