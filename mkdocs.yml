@@ -83,7 +83,6 @@ nav:
       - Everyday tasks: guides/everyday-tasks.md
       - Import Compose files and dumps: guides/import.md
       - Move from Heroku or Dokku: guides/heroku.md
-      - HTTPS: guides/https.md
       - Behind a load balancer or CDN: guides/load-balancer.md
       - Rollbacks and hotfixes: guides/rollbacks-and-hotfixes.md
       - Workers and scheduled jobs: guides/workers.md

@@ -72,11 +72,6 @@ guides/heroku.md:
     heroku, dokku, leave heroku, heroku alternative, import heroku app, switch from dokku, migrate rails app from
     heroku, move app off heroku
 
-guides/https.md:
-  give-each-tenant-a-domain: >-
-    customer domains, multi-tenant domains, saas custom domains, white label, on-demand tls, customer custom domains,
-    custom domains for users, add domain at runtime
-
 guides/image-updates.md:
   set-up-renovate: >-
     renovate, monitor docker image updates
@@ -892,6 +887,9 @@ reference/https.md:
     without public ip, ssl for internal service
   serve-hundreds-of-domains: >-
     many domains, many certificates, domain limit
+  give-each-tenant-a-domain: >-
+    customer domains, multi-tenant domains, saas custom domains, white label, on-demand tls, customer custom domains,
+    custom domains for users, add domain at runtime
 
 reference/images.md:
   deploy-a-prebuilt-image: >-
