@@ -90,7 +90,6 @@ nav:
       - A monorepo: guides/monorepo.md
       - Several stacks: guides/several-stacks.md
       - Remove a project: guides/remove-a-project.md
-      - Machines and upgrades: guides/machines-and-upgrades.md
       - Move to another server: guides/move-servers.md
       - Unattended install: guides/unattended-install.md
       - Monitoring and log export: guides/monitoring.md

@@ -162,7 +162,7 @@ FIGURES = [
     ),
     ("docs/reference/install.md", f"apt install ./mill_{VERSION}_amd64.deb && mill init"),
     ("docs/start/install.md", f"apt install ./mill_{VERSION}_amd64.deb"),
-    ("docs/guides/machines-and-upgrades.md", f"./mill_{VERSION}_amd64.deb && apt-mark hold mill"),
+    (MACHINES, f"./mill_{VERSION}_amd64.deb && apt-mark hold mill"),
     ("docs/reference/networking.md", f"a TTL of {zone_resolver.TTL_S} s"),
     (ARCHITECTURE, f"`{ClusterAddressPlan().service_network}`"),
     (ARCHITECTURE, NodeNetworkLayout("t", "node-2", 2).gateway + "/24"),
