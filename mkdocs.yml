@@ -88,7 +88,6 @@ nav:
       - Workers and scheduled jobs: guides/workers.md
       - Deploy from CI: guides/ci.md
       - A monorepo: guides/monorepo.md
-      - Several stacks: guides/several-stacks.md
       - Remove a project: guides/remove-a-project.md
       - Move to another server: guides/move-servers.md
       - Unattended install: guides/unattended-install.md

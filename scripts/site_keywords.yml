@@ -157,14 +157,6 @@ guides/rotation.md:
   afterwards: >-
     password authentication failed, postgres_password change no effect, old password after restore
 
-guides/several-stacks.md:
-  give-each-stack-a-project: >-
-    two compose stacks, two databases same name, multiple projects, stacks side by side
-  fit-them-into-the-memory: >-
-    overcommit memory, many small apps, idle apps memory, small vps many apps
-  limit-who-changes-a-stack: >-
-    share server between teams, multiple teams, multiple teams same server
-
 guides/staging-and-production.md:
   "": >-
     staging tutorial, release workflow
@@ -1450,7 +1442,8 @@ reference/projects.md:
     global_secrets, global_volumes, shared secret, share database between projects, cross project access, share registry
     login, shared secrets across apps
   limit-a-token-or-a-source-to-a-project: >-
-    project token, project permissions, project scoped access
+    project token, project permissions, project scoped access, share server between teams, multiple teams, multiple
+    teams same server
   allow-a-volume-or-a-secret-for-a-limited-source: >-
     secret has another owner, volume has another owner
   change-the-project-of-a-running-stack: >-
@@ -1459,6 +1452,10 @@ reference/projects.md:
     duplicate app, copy app, apps:clone, fork app, clone project
   if-two-stacks-use-the-same-name: >-
     name conflict, name collision, duplicate service name, deploy replaced other app
+  run-two-stacks-side-by-side: >-
+    two compose stacks, two databases same name, multiple projects, stacks side by side
+  fit-them-into-the-memory: >-
+    overcommit memory, many small apps, idle apps memory, small vps many apps
 
 reference/raw-ports.md:
   publish-a-tcp-port: >-

@@ -47,9 +47,6 @@ SAME_STEPS = {
     "reference/previews.md#deploy-a-preview-for-each-branch": (
         "reference/previews.md#protect-previews-with-a-password",
     ),
-    "reference/projects.md#limit-a-token-or-a-source-to-a-project": (
-        "guides/several-stacks.md#limit-who-changes-a-stack",
-    ),
     "reference/security.md#give-a-teammate-access": (
         "reference/web-ui.md#manage-tokens-and-notifications",
     ),
