@@ -54,19 +54,6 @@ guides/databases-and-backups.md:
   create-a-postgresql-database: >-
     create database
 
-guides/everyday-tasks.md:
-  open-a-rails-django-or-database-console: >-
-    manage.py shell, interactive console, psql console, irb, console, rails console, django shell, psql, database
-    console, pg:psql, mysql shell, artisan tinker, repl, run sql query, dbconsole, dokku postgres:connect, run rails
-    console in production, open postgres shell, run psql in database container
-  run-a-long-data-fix: >-
-    run detached, command in background, run stopped after an hour, data migration script, backfill, long running
-    script, run:detached, run in background
-  copy-the-database-to-your-computer: >-
-    pg:pull, pull production database, local database copy, download database, heroku pg:pull pg:push equivalent
-  find-an-old-error: >-
-    old logs, logs of previous deploy, yesterday's logs, historical logs, find stack trace
-
 guides/heroku.md:
   "": >-
     heroku, dokku, leave heroku, heroku alternative, import heroku app, switch from dokku, migrate rails app from
@@ -474,7 +461,8 @@ reference/databases.md:
   export-a-dump: >-
     download backup, export database, pg_dump, database dump, postgres:export, pg:backups:download, export volume, sql
     dump, download postgres backup, export postgres database to file, export mysql database, dump postgres database to
-    local machine, pg_dump to my computer
+    local machine, pg_dump to my computer, pg:pull, pull production database, local database copy, download database,
+    heroku pg:pull pg:push equivalent
   configure-postgresql: >-
     postgresql.conf, max_connections, shared_buffers, pgvector, postgis, postgres extensions, init sql,
     docker-entrypoint-initdb.d, tune postgres, too many connections, custom postgres config file, run sql on first
@@ -1335,6 +1323,12 @@ reference/operations.md:
     air-gapped, offline, no internet, isolated environment
   find-mills-own-logs-and-files: >-
     agent logs, journalctl, daemon logs, system logs, /var/lib/mill, directory layout, envoy logs, mill server logs
+  open-a-rails-django-or-database-console: >-
+    manage.py shell, interactive console, psql console, irb, console, rails console, django shell, psql, database
+    console, pg:psql, mysql shell, artisan tinker, repl, run sql query, dbconsole, dokku postgres:connect, run rails
+    console in production, open postgres shell, run psql in database container
+  find-an-old-error: >-
+    old logs, logs of previous deploy, yesterday's logs, historical logs, find stack trace
 
 reference/other-tools.md:
   docker: >-
@@ -1662,6 +1656,9 @@ reference/tasks.md:
     cron not running, missed run, cron job not running, scheduled task not running
   if-a-runs-node-is-down: >-
     run unknown, task stuck unknown, unknown run blocks deploy
+  run-a-long-data-fix: >-
+    run detached, command in background, run stopped after an hour, data migration script, backfill, long running
+    script, run:detached, run in background
 
 reference/volumes.md:
   create-a-volume: >-

@@ -21,12 +21,10 @@ GUIDES = (
     "docs/start/git.md",
     "docs/guides/databases-and-backups.md",
     "docs/guides/staging-and-production.md",
-    "docs/guides/everyday-tasks.md",
     "docs/reference/secrets.md#encrypt-a-file-for-each-environment",
 )
 COPY = f"""
 echo '{MARKER}the copy into staging'
-grep keep app.sql
 mill volume restore db-data-staging --from db-data --yes
 mill exec db-staging -- sh -c \\
   'PGPASSWORD=$POSTGRES_PASSWORD psql -h 127.0.0.1 -U app -Atc "table notes"' | grep keep
@@ -40,8 +38,15 @@ mill git release prod --commit "$(git rev-parse HEAD)"
 test "$(mill secret get smtp_password-staging)" = test-password
 test "$(mill secret get smtp_password)" = live-password
 """
-"""Follows the last guide. The dump must have production's rows. Staging must get them from a
+"""Follows the last guide. Staging must get production's rows from a
 backup, and still accept its own password. Each source must read its own encrypted file."""
+EVERYDAY_TASKS = (
+    "docs/reference/operations.md#open-a-rails-django-or-database-console",
+    "docs/reference/tasks.md#run-a-long-data-fix",
+    "docs/reference/databases.md#export-a-dump",
+    "docs/reference/ingress.md#show-a-maintenance-page",
+    "docs/reference/operations.md#find-an-old-error",
+)
 SHARED_PACKAGE = f"""
 echo '{MARKER}commits to the documentation and to the shared package'
 containers=$(mill ps -q)
@@ -170,6 +175,26 @@ async def test_guides_work_as_written(registry: str, tmp_path: Path) -> None:
     async with run_cluster(tmp_path / "dev", registry, nodes=1) as cluster:
         substitutions = list_substitutions(cluster, tmp_path)
         await follow_guides(cluster, tmp_path, GUIDES, substitutions, COPY, tools)
+        await do_everyday_tasks(cluster, tmp_path)
+
+
+async def do_everyday_tasks(cluster: EndToEndCluster, tmp_path: Path) -> None:
+    """Follow the sections that `everyday-tasks.md` lists, on the app of the first guides."""
+    curl = f"curl -sS http://hello.localhost:{cluster.http_port()}/"
+    substitutions = {
+        "mill maintenance off web": f"{curl} > closed; mill maintenance off hello; {curl} > open",
+        " web ": " hello ",
+        "rails console": "python3",
+        "fix_rows.py": "-c \"print('fixed', 'all rows')\"",
+        "Traceback": "'Unsupported method'",
+    }
+    old_error = f"{curl} -o /dev/null -X DELETE; mill restart hello\n"
+    checks = "grep keep app.sql; grep 'We are back at noon' closed; grep Greetings open"
+    output = await follow_guides(
+        cluster, tmp_path, EVERYDAY_TASKS, substitutions, checks, beginning=old_error
+    )
+    assert "fixed all rows" in output
+    assert "code 501" in output.rpartition(MARKER)[2]
 
 
 async def test_monorepo_guide_works_as_written(registry: str, tmp_path: Path) -> None:
