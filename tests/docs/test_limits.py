@@ -23,9 +23,10 @@ from reconciler.fsm.state_records import PreviewSettings, Source
 from reconciler.git.reader import repository_poller
 from reconciler.git.sources import release_gate_decisions
 from reconciler.language import log_export_block, preview_rewriting, secret_blocks
+from reconciler.language.spec import JOB_STOP_TIMEOUT_MS
 from reconciler.log_export import exporter
 from reconciler.node import local_restarts
-from reconciler.plan import resource_reservations
+from reconciler.plan import lingering, resource_reservations
 from reconciler.plan.migrations_and_dumps import GIVE_WAY_AFTER_MS
 from reconciler.plan.releases import retention
 from tests.docs.pages import read_page
@@ -63,6 +64,10 @@ PHRASES_BY_PAGE = {
     "reference/cluster-backups": [
         f"each of the last {cluster_backups.MAX_CLUSTER_BACKUPS} hours",
         f"up to {cluster_backup.MAX_PACKS_BYTES >> 20} MiB",
+    ],
+    "reference/defaults": [
+        f"for up to {lingering.MAX_REQUEST_MS // 1000} seconds after the switch",
+        f"without a route {JOB_STOP_TIMEOUT_MS // 1000} seconds",
     ],
     "reference/gates": [
         f"last {release_gate_decisions.MAX_EARLIER_COMMITS} commits",
