@@ -53,6 +53,7 @@ create table orders (name text, user_id int, foreign key (user_id) references us
 QUOTED_DEFINER = "CREATE DEFINER=`legacy`@`%` /*!50013 DEFINER=`legacy`@`%` */"
 OLD_MYSQL_OBJECTS = f"""
 use old; create table notes (note text); insert into notes values ('a'), ('{QUOTED_DEFINER}');
+create user gone@localhost; grant all on old.* to gone@localhost;
 create definer = gone@localhost trigger tidy before insert on notes for each row
   set new.note = trim(new.note);
 create definer = gone@localhost view all_notes as select note from notes;
@@ -60,7 +61,7 @@ create definer = gone@localhost event daily on schedule every 1 day do delete fr
 create role team; create definer = team procedure by_role() select current_user();
 set sql_mode = ansi_quotes; create definer = gone@localhost procedure quoted() select current_user()
 """
-"""The new server has no account `gone`. MariaDB dumps each row on a line of its own."""
+"""MariaDB dumps each row on a line of its own."""
 
 
 async def test_guide_imports_databases_and_files_beside_customers(
@@ -162,6 +163,7 @@ async def import_mysql(shop: BusyShop) -> None:
         dump() { mill exec mysql -- mariadb-dump -u root -p$(mill secret get mysql.root) "$@" old; }
         dump --routines --events > plain; dump --databases > with-use
     """)
+    await query_mysql(shop, "drop user gone@localhost")
     (load,) = read_steps(MYSQL_RECIPE)
 
     for bad_dump in ("head -n -5 plain", "true", "cat with-use"):
