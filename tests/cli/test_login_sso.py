@@ -285,3 +285,24 @@ def test_link_leads_to_the_web_ui_of_the_host(offline: CliRunner, host: str, url
     offline.monkeypatch.setenv("SSH_CONNECTION", "192.0.2.1 1 192.0.2.2 22")
     offline.monkeypatch.delenv("BROWSER", raising=False)
     assert f" {url}/sign-in?challenge=" in offline("login", "--sso", host, stdin=b"no code\n").err
+
+
+@pytest.mark.slow
+async def test_proxy_of_mill_open_leads_to_the_node_that_made_the_link(
+    offline: CliRunner, cluster: ApiTestCluster
+) -> None:
+    created = await cluster.client().post("/v1/tokens", json={"role": "read", "name": "ann"})
+    assert (await offline.run_async("login", created.json()["login"])).code == 0
+    await cluster.nodes[0].server.stop()
+    process = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-um", "reconciler.cli.main", "open", "--print"),
+        env={"HOME": str(Path.home())},
+        stdout=asyncio.subprocess.PIPE,
+    )
+    try:
+        link = (await process.stdout.readline()).decode().strip()
+        browser = cluster.client(token=None)
+        assert [(await browser.get(link)).status_code for _ in range(2)] == [303, 401]
+    finally:
+        process.kill()
+        await process.communicate()
