@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from reconciler.cli.commands.new_and_import import MAX_INPUT_BYTES
-from tests.importers.helpers import generate, read_generated_manifest
+from reconciler.importers.project.procfiles import choose_shell
+from tests.importers.helpers import generate, import_todos, read_generated_manifest
 from tests.importers.scaffold_rules import (
     DATABASES,
     FLASK,
@@ -111,8 +112,7 @@ def test_formation_decides_whether_a_process_starts_but_not_its_replicas(
 @pytest.mark.parametrize(
     ("name", "content", "cause"),
     [
-        ("app.json", b'{\n"cron": [],\n}', "line 2 has a trailing comma"),
-        ("app.json", b'{"cron": [1,]}', "line 1 has a trailing comma"),
+        ("app.json", b'{/* a\nb */ "cron" [],\n}', "(line 2, column 13)"),
         ("app.json", b"{cron: 1}", "(line 1, column 2)"),
         ("app.json", b"[1]", "it is not a JSON object"),
         ("app.json", b"[" * 100_000, "nested too deeply"),
@@ -316,3 +316,74 @@ def test_step_of_the_platform_is_converted_or_named(
     text: str, project: Files, exceptions: tuple[Files, ...]
 ) -> None:
     check_rule(text, project, exceptions)
+
+
+BASH_LINES = [
+    *("source env.sh && run", ". env.sh; run", "if [[ -f a ]]; then a; fi", "migrate &> log"),
+    *("a |& b", "a <(b)", "a <<< b", "a {b,c}", 'a "${B:0:2}"', "a ${B/c/d}", "[ a == b ] && c"),
+    *("set -eo pipefail; a | b", "a $'\\n'", "sleep $((RANDOM % 5 + $SECONDS))"),
+]
+POSIX_LINES = [
+    *("a --source b source", "a 2>&1 >&2 > log", "a ${PORT:-80} $((1 + 2))", "./a . && b"),
+    *("""a "it's" '${B:0:2} &> [['""", "bash -c 'source a'", """a '{"b":1,"c":2}' # source"""),
+]
+
+
+@pytest.mark.parametrize("line", BASH_LINES + POSIX_LINES)
+def test_only_the_syntax_of_bash_needs_bash(line: str) -> None:
+    assert choose_shell(line) == ("bash" if line in BASH_LINES else "sh")
+
+
+@pytest.mark.parametrize(
+    ("files", "has_bash"),
+    [
+        (FLASK, True),
+        ({"Dockerfile": "FROM alpine AS a\nFROM ruby:3-slim\n"}, True),
+        ({"Dockerfile": "FROM alpine\nRUN apk add \\\n bash git\n"}, True),
+        ({"Dockerfile": "FROM node AS a\nFROM node:22-alpine\n"}, False),
+        ({"Dockerfile": "FROM example.com/python\n"}, False),
+        ({"go.mod": "module a\n", "main.go": "package main\n"}, False),
+    ],
+)
+def test_command_gets_bash_or_a_todo(files: Files, has_bash: bool, tmp_path: Path) -> None:
+    procfile = "web: a\nworker: source env.sh && b // Dokku's comment\nclock: ./c //host.test/d\n"
+    output = generate(tmp_path / "shop", files | {"Procfile": procfile, "c": "#!/bin/bash\n"})
+    specs = {spec.name: spec for spec in read_generated_manifest(tmp_path / "shop").services}
+    shell = "bash" if has_bash else "sh"
+    assert specs["shop-worker"].command == (shell, "-c", "source env.sh && exec b")
+    assert specs["shop-clock"].command == ("sh", "-c", "exec ./c //host.test/d")
+    expected = [] if has_bash else ["shop-worker", "shop-clock"]
+    assert re.findall(r"TODO: the command of (\S+) needs bash", output) == expected
+
+
+def test_python_image_has_the_path_and_the_shell_of_heroku(tmp_path: Path) -> None:
+    files = FLASK | {"Procfile": 'web: source env.sh && python "a b.py"\n', "src/a.py": ""}
+    generate(tmp_path, files)
+    text = (tmp_path / "Dockerfile").read_text()
+    assert "PYTHONPATH=/app:/app/src" in text
+    command = text.splitlines()[-1]
+    assert json.loads(command[4:]) == ["bash", "-c", 'source env.sh && exec python "a b.py"']
+    assert "differs" not in generate(tmp_path, {}, "--force")
+
+
+def test_app_json_of_dokku_may_have_comments_and_paused_jobs(tmp_path: Path) -> None:
+    text = """{"formation": {"worker": {"quantity": 0,}, /* stopped */}, // it's "off
+      "cron": [{"command": "get http://a/,]", "schedule": "@daily", "maintenance": true},],}"""
+    output = generate(tmp_path / "shop", FLASK | {"Procfile": "worker: a\n", "app.json": text})
+    assert "cannot be read" not in output
+    assert count_replicas(tmp_path / "shop")["shop-worker"] == 0
+    assert '"get http://a/,]"]  # paused on Dokku' in (tmp_path / "shop/app.mill").read_text()
+
+
+@pytest.mark.parametrize("package", ["db-to-sqlite", "django-export-sqlite", "aiosqlite"])
+def test_only_a_driver_of_sqlite_rivals_postgresql(package: str, tmp_path: Path) -> None:
+    code = 'app = Flask(__name__)\nurl = os.environ["DATABASE_URL"]\n'
+    files = {"requirements.txt": f"flask\npsycopg2\n{package}\n", "app.py": code}
+    generate(tmp_path / "shop", files, "--databases")
+    assert ("shop-postgres" in count_replicas(tmp_path / "shop")) == (package != "aiosqlite")
+
+
+def test_extensions_of_uncloud_get_a_todo() -> None:
+    keys = "x-ports: [a], x-caddy: b, x-pre_deploy: {command: c}, x-mine: d"
+    todos = import_todos(f"x-ports: []\nservices: {{web: {{image: nginx, {keys}}}}}")
+    assert re.findall(r"x-\w+", todos) == ["x-caddy", "x-ports", "x-pre_deploy"]

@@ -63,10 +63,10 @@ def find_unconverted_key_paths(
 
 
 def format_unconverted_key_comments(
-    paths: Iterable[KeyPath], harmless: re.Pattern[str]
+    paths: Iterable[KeyPath], harmless: re.Pattern[str], important: tuple[str, ...] = ()
 ) -> list[str]:
     """Return manifest comments that list unconverted keys: a TODO for those that may matter, and a
-    plain comment for the `harmless` ones.
+    plain comment for the `harmless` ones and for extensions that are not `important`.
     """
     names = list(
         dict.fromkeys(
@@ -75,6 +75,7 @@ def format_unconverted_key_comments(
         )
     )
     minor = [name for name in names if harmless.match(name) or re.search(r"(^|\.)x-[^.]*$", name)]
+    minor = [name for name in minor if name not in important]
     major = sorted(set(names) - set(minor))
     comments = []
     if major:
@@ -114,6 +115,8 @@ _HARMLESS_SERVICE_KEYS_RE = compile_key_prefix_pattern("""
     gpus pre_start credential_spec storage_opt post_start pre_stop provider models
 """)
 """Keys whose loss rarely changes how a service works, or that have a comment of their own."""
+_UNCLOUD_SERVICE_KEYS = ("x-pre_deploy", "x-ports", "x-caddy")
+"""These extensions hold a service's migration, its routes and their passwords."""
 _HARMLESS_FILE_KEYS_RE = re.compile(
     r"(version|name)$|(volumes|configs|secrets)\.|networks\.(?!.*\.internal$)"
 )
@@ -136,7 +139,7 @@ def add_unconverted_service_key_comments(
     if _starts_without_root(service):
         # The container's user owns a mounted file, and only root can change to another user.
         harmless = re.compile(rf"{harmless.pattern}|(configs|secrets)\.[ug]id$")
-    for comment in format_unconverted_key_comments(paths, harmless):
+    for comment in format_unconverted_key_comments(paths, harmless, _UNCLOUD_SERVICE_KEYS):
         service.block.add_comment(comment)
 
 

@@ -202,10 +202,23 @@ def _read_stripped_lines(directory: ProjectDirectory, path: str) -> list[str]:
     return [ODD_SPACE_RE.sub(" ", line).strip() for line in read_code(directory, path).splitlines()]
 
 
+def to_strict_json(path: str, text: str) -> str:
+    """Blank out the comments and trailing commas that Dokku allows in app.json."""
+    if path != "app.json":
+        return text
+    for pattern in (r"//.*|/\*(?s:.*?)(?:\*/|\Z)", r",(?=\s*[\]}])"):
+        text = re.sub(
+            rf'("(?:\\.|[^"\\\n])*"?)|{pattern}',
+            lambda match: match[1] or re.sub(r".", " ", match[0]),
+            text,
+        )
+    return text
+
+
 def read_json_object(directory: ProjectDirectory, path: str) -> dict[str, object]:
     """Return the object in a JSON file, or {} if there is none."""
     try:
-        value = json.loads(directory.read_text(path) or "")
+        value = json.loads(to_strict_json(path, directory.read_text(path) or ""))
     except (ValueError, RecursionError):
         return {}
     return value if isinstance(value, dict) else {}

@@ -16,6 +16,10 @@ from reconciler.importers.project.languages.ruby import read_rails_settings
 from reconciler.importers.project.procfiles import add_exec, read_procfile
 
 _NO_SHELL_RE = re.compile(r"(?is)\bFROM\s+(scratch\s|\S*distroless)(?!.*\n\s*FROM\s)")
+_IMAGE_WITH_BASH_RE = re.compile(
+    r"(docker\.io/)?(library/)?(buildpack-deps|debian|golang|node|php|python|ruby|ubuntu|oven/bun"
+    r"|heroku/heroku)([:@](?!.*(alpine|distroless|\$)).*)?"
+)
 _PORT_OPTION_RE = re.compile(r"(?:--port[= ]|(?:--bind|-b)[= ][\d.]*:)(\d+)\b[^;&|]*$")
 _PORT_80_IMAGES = ("caddy", "httpd", "nginx")
 _INTERPRETER_IMAGES = ("alpine", "bun", "debian", "golang", "node", "python", "ruby", "ubuntu")
@@ -99,6 +103,18 @@ def read_default_command(directory: ProjectDirectory, name: str) -> str:
     return _read_start_command(instructions)
 
 
+def provides_bash(dockerfile: str) -> bool:
+    """Return True if a Dockerfile's image is known to have bash."""
+    text = _expand_variables(re.sub(r"\\[ \t]*\n", " ", dockerfile))
+    last_stage = re.split(r"(?mi)^[ \t]*FROM\s", text)[-1]
+    return bool(
+        _IMAGE_WITH_BASH_RE.fullmatch(_final_stage_instructions(text).get("FROM", ""))
+        or re.search(
+            r"\b(apk|apt(-get)?)\s[^\n;&]*\b(add|install)\b[^\n;&]*\sbash(?![\w-])", last_stage
+        )
+    )
+
+
 def _read_expanded(directory: ProjectDirectory, name: str) -> str:
     return _expand_variables(re.sub(r"\\[ \t]*\n", " ", read_code(directory, name)))
 
@@ -129,7 +145,10 @@ def _read_start_command(instructions: dict[str, str]) -> str:
     words: list[str] = []
     for part in parts:
         is_json = part.startswith("[")
-        words += re.findall(r'"((?:\\.|[^"\\])*)"', part) if is_json else ["sh", "-c", part]
+        items = re.findall(r'"((?:\\.|[^"\\])*)"', part)
+        words += (
+            [re.sub(r'\\(["\\])', r"\1", item) for item in items] if is_json else ["sh", "-c", part]
+        )
     for shell, option, script in zip(words, words[1:], words[2:], strict=False):
         if shell.endswith("sh") and option == "-c":
             return add_exec(script) if shell.endswith("bash") else script

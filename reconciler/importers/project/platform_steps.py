@@ -17,9 +17,14 @@ from reconciler.importers.project.directory import (
     read_code,
     read_json_object,
     read_sources,
+    to_strict_json,
 )
 from reconciler.importers.project.process_kinds import read_formation, read_quantities
-from reconciler.importers.project.procfiles import entrypoint_runs_arguments, read_procfile
+from reconciler.importers.project.procfiles import (
+    choose_shell,
+    entrypoint_runs_arguments,
+    read_procfile,
+)
 
 _LANGUAGE_BUILDPACK_RE = re.compile(
     r"(.*[/:])?heroku/(heroku-buildpack-)?(python|ruby|nodejs|go|php|java|gradle|scala|clojure"
@@ -133,11 +138,19 @@ def _find_cron_jobs(directory: ProjectDirectory) -> list[str] | None:
     if not value:
         return None
     return [
-        f"schedule = {format_literal(str(job.get('schedule')))}; "
-        f"command = {format_literal(('sh', '-c', str(job.get('command'))))}"
+        _format_cron_job(job)
         for job in (value if isinstance(value, list) else ())
         if isinstance(job, dict)
     ]
+
+
+def _format_cron_job(job: dict[str, object]) -> str:
+    script = str(job.get("command"))
+    command = f"command = {format_literal((choose_shell(script), '-c', script))}"
+    schedule = f"schedule = {format_literal(str(job.get('schedule')))}"
+    if job.get("maintenance") is True:
+        return f"{command}  # paused on Dokku; to resume it, add {schedule}"
+    return f"{schedule}; {command}"
 
 
 def _find_buildpack_programs(directory: ProjectDirectory) -> list[str] | None:
@@ -269,7 +282,8 @@ def list_platform_todos(
             continue
         if step.key == "scripts.postdeploy":
             words = ["mill", "run", *("--entrypoint", "") * has_wrapper, service_name]
-            details = [shlex.join([*words, "--", "sh", "-c", "\n".join(details)])]
+            script = "\n".join(details)
+            details = [shlex.join([*words, "--", choose_shell(script), "-c", script])]
         subject = f"{step.key} in {step.file}" if step.key else step.file
         if step.key and step.file.endswith(".json"):
             subject = f"the key {subject}"
@@ -317,7 +331,7 @@ def _list_unreadable_files(directory: ProjectDirectory) -> Iterator[str]:
         if text is None:
             cause = directory.explain_unreadable_file(name)
         else:
-            cause = _find_json_error(text) if name.endswith(".json") else ""
+            cause = _find_json_error(to_strict_json(name, text)) if name.endswith(".json") else ""
         if cause:
             yield (
                 f"{name} cannot be read, because {cause}. Its {content} are missing here. "
@@ -330,11 +344,6 @@ def _find_json_error(text: str) -> str:
     try:
         value = json.loads(text)
     except json.JSONDecodeError as error:
-        # Python points at the comma from 3.13 on, and at the bracket before that.
-        comma = len(text[: error.pos + 1].rstrip("]}").rstrip()) - 1
-        if re.match(r",\s*[\]}]", text[comma:]):
-            line = text.count("\n", 0, comma) + 1
-            return f"it is not valid JSON: line {line} has a trailing comma"
         return f"it is not valid JSON: {error.msg} (line {error.lineno}, column {error.colno})"
     except (ValueError, RecursionError):
         return "its JSON is nested too deeply, or has a number that is too long"

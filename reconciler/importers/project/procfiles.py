@@ -10,9 +10,24 @@ from reconciler.importers.project.directory import ODD_SPACE_RE, ProjectDirector
 
 _QUOTED_RE = re.compile(r"""\\.|'[^']*'|"(?:\\.|[^"\\])*"|`[^`]*`|\$\([^()]*\)|\$\{[^}]*\}""")
 _SEPARATOR_RE = re.compile(r"&&|\|\||;|(?<![<>])&(?!>)")
-_NO_EXEC_RE = re.compile(r"[|(){}]|^\s*(#|$|(exec|fi|done|esac|wait|eval|exit|source|\.|!)(\s|$))")
+_NO_EXEC_RE = re.compile(
+    r"[|(){}]|\]\]|^\s*(#|$|(exec|time|fi|done|esac|wait|eval|exit|source|\.|!)(\s|$))"
+)
 """Pipelines, compound commands and shell built-ins, which `exec` cannot run."""
 _PASS_THROUGH_PROGRAMS = ("tini", "dumb-init", "env", "gosu", "su-exec")
+_TRAILING_COMMENT_RE = re.compile(r"\s//(?![\w-]*[./]\S)")
+"""Dokku's comment, but not a URL without its scheme."""
+_COMMAND_START = r"(^|[;&|({`!]|\b(if|elif|while|until|then|else|do|exec)\s)\s*"
+_BASH_SYNTAX_RE = re.compile(
+    rf"{_COMMAND_START}(source|\.|\[\[|declare|typeset|let|function|shopt|pushd|popd|disown|time"
+    r"|mapfile|readarray|wait -n|exec -a|echo -n?e|trap .* (SIG\w+|ERR)|set .*pipefail)(?![^\s;&])"
+    r"|&>|\|&|<<<|[<>]\(|(?<!\$)\(\(|\w\+?=\(|\w\+=|\s==\s|>&\s*[^\s\d-]|\$'"
+    r"|(?<!\$)\{[^\s{}]*(,|\.\.)[^\s{}]*\}"
+)
+"""What dash, the `sh` of Debian, rejects or runs differently. A sourced file may use any of it."""
+_BASH_EXPANSION_RE = re.compile(
+    r"\$\{(!|#?\w+([/^,\[@]|:(?![-=?+])))|\$\{?(RANDOM|SECONDS|E?UID|BASH\w*)\b"
+)
 _PROCESS_RE = re.compile(r"([\w-]+)[ \t]*:[ \t]*(\S.*)")
 
 
@@ -45,7 +60,31 @@ def _read_procfile_lines(directory: ProjectDirectory) -> list[str]:
         pattern.sub(lambda match: match[1] or " ", line).strip()
         for line in read_code(directory, "Procfile").splitlines()
     ]
-    return [line for line in lines if line and not line.startswith("#")]
+    return [_remove_trailing_comment(line) for line in lines if line and not line.startswith("#")]
+
+
+def _remove_trailing_comment(line: str) -> str:
+    comment = _TRAILING_COMMENT_RE.search(mask_quotes(line))
+    return line[: comment.start()].rstrip() if comment else line
+
+
+def choose_shell(command: str) -> str:
+    """Return "bash", with which Heroku runs every command, if a line needs it, or else "sh"."""
+    strings = r"""\\.|'[^']*'|("(?:\\.|[^"\\])*")|\s#.*"""
+    expanded = re.sub(strings, lambda match: match[1] or "''", command)
+    unquoted = re.sub(strings, "''", command)
+    needs_bash = _BASH_SYNTAX_RE.search(unquoted) or _BASH_EXPANSION_RE.search(expanded)
+    return "bash" if needs_bash else "sh"
+
+
+def starts_bash(directory: ProjectDirectory, command: str) -> bool:
+    """Return True if a shell line runs bash by its name, or through a script's first line."""
+    programs = re.finditer(rf"{_COMMAND_START}(?=(?P<path>[\w./-]+))", mask_quotes(command))
+    return any(
+        posixpath.basename(path) == "bash"
+        or re.match(r"#!.*\bbash\b", directory.read_text(path.removeprefix("./")) or "")
+        for path in (program["path"] for program in programs)
+    )
 
 
 def mask_quotes(command: str) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import shlex
 from collections.abc import Mapping
@@ -39,7 +40,7 @@ from reconciler.importers.project.directory import (
     read_json_object,
     read_sources,
 )
-from reconciler.importers.project.existing_dockerfile import read_default_command
+from reconciler.importers.project.existing_dockerfile import provides_bash, read_default_command
 from reconciler.importers.project.inference import (
     add_longer_watch,
     allow_slow_probes,
@@ -56,9 +57,11 @@ from reconciler.importers.project.process_kinds import (
     read_extra_processes,
 )
 from reconciler.importers.project.procfiles import (
+    choose_shell,
     entrypoint_runs_arguments,
     is_same_command,
     read_procfile,
+    starts_bash,
 )
 from reconciler.importers.project.settings import (
     DeclaredVariable,
@@ -547,7 +550,24 @@ class _ScaffoldBuilder:
                 f"Start the program with this line, and no ENTRYPOINT that ignores it:\n"
                 f"  CMD {start.line}"
             )
-        return [*([f"# {start.comment}"] if start.comment else []), f"CMD {start.line}"]
+        line = start.line
+        if app.dockerfile and self._choose_shell(self._name, line) == "bash":
+            line = json.dumps(["bash", "-c", line], ensure_ascii=False)
+        return [*([f"# {start.comment}"] if start.comment else []), f"CMD {line}"]
+
+    def _choose_shell(self, workload: str, command: str) -> str:
+        """Return the shell for a command. Add a TODO if it needs a bash that may be missing."""
+        shell = choose_shell(command)
+        if provides_bash(self._app.dockerfile or self._project.dockerfile):
+            return shell
+        if shell == "bash" or starts_bash(self._directory, command):
+            self._todos.append(
+                f"the command of {workload} needs bash, which the image may lack. Install it in "
+                f"the {self._app.dockerfile_name}, on Alpine with `RUN apk add --no-cache bash`."
+                + " Then run the command with `bash -c`."
+                * (shell == "bash")
+            )
+        return "sh"
 
     def _pass_signal_on(self, command: str) -> StartCommand:
         has_bash = SCRIPT_SHELL_SETTING in self._app.dockerfile + self._project.dockerfile
@@ -637,7 +657,8 @@ class _ScaffoldBuilder:
         if process.quantity is None:
             reason = "it may be a one-off command"
         self._outcome_by_process[name] = f"does not run: the service {block.label} has replicas = 0"
-        words = ["mill", "run", self._cluster_name(block.label), "--", "sh", "-c", process.command]
+        shell = self._choose_shell(block.label, process.command)
+        words = ["mill", "run", self._cluster_name(block.label), "--", shell, "-c", process.command]
         self._todos.append(
             f"the process {name} does not run, because {reason}. To keep it running, set "
             f"replicas = 1 in the service {block.label}.\n"
@@ -650,7 +671,11 @@ class _ScaffoldBuilder:
         start = self._pass_signal_on(command)
         if not entrypoint_runs_arguments(self._directory, self._app.entrypoint):
             block.attributes["entrypoint"] = ()
-        block.attributes["command"] = ("sh", "-c", start.line)
+        block.attributes["command"] = (
+            self._choose_shell(block.label, start.line),
+            "-c",
+            start.line,
+        )
         if start.comment:
             block.add_comment(start.comment, "command")
         if not start.gets_signal and block.kind == "service":

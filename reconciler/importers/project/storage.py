@@ -18,7 +18,11 @@ from reconciler.importers.project.settings import (
 )
 
 DATA_DIR = "/data"
-SQLITE_DRIVER_RE = re.compile(r"(.*[/@-])?(aio)?(sqlite3?|libsql)(/client|-wasm)?")
+SQLITE_DRIVER_RE = re.compile(
+    r"(.*[/@])?((adapter|better|db|go|node|sqlalchemy)-)*(aio)?(sqlite3?|libsql)(/client|-wasm)?"
+)
+_SQLITE_PACKAGE_RE = re.compile(r"(.*[/@-])?(?<!-to-)(aio)?(sqlite3?|libsql)(/client|-wasm)?")
+"""Also the packages that are no driver, but may keep data in SQLite, such as a session store."""
 _SQLITE_USE_RE = re.compile(
     r"""(?m)^\s*(import (\w+, *)*|from )sqlite3\b|["'](node|bun):sqlite["']|backends\.sqlite3"""
     r"""|["']sqlite(\+\w+)?:/"""
@@ -92,7 +96,7 @@ def uses_sqlite(project: StorageProject) -> bool:
         adapters = re.findall(r"adapter:\s*(\w+)", _production_section(settings) or settings)
         return "sqlite3" in (adapters or re.findall(r"adapter:\s*(\w+)", settings))
     return (
-        any(SQLITE_DRIVER_RE.fullmatch(name) for name in project.dependencies)
+        any(_SQLITE_PACKAGE_RE.fullmatch(name) for name in project.dependencies)
         or any(_SQLITE_USE_RE.search(code) for code in project.sources.values())
         or any(row.example.startswith("sqlite") for row in project.variables.values())
     )

@@ -88,6 +88,8 @@ def detect_python(directory: ProjectDirectory) -> DetectedApp | None:
         *_project_install_steps(directory, dependency_file),
         "# Unbuffered output reaches `mill logs` at once.",
     ]
+    # Heroku's buildpack puts /app on the path, so that a script in a subdirectory finds its app.
+    paths = ["/app"] * bool(read_procfile(directory)) + ["/app/src"] * ("src" in root_files)
     return DetectedApp(
         description=f"Python{kind}, detected from {dependency_file or 'its files'}",
         port=PYTHON_PORT,
@@ -98,7 +100,7 @@ def detect_python(directory: ProjectDirectory) -> DetectedApp | None:
             f"python:{version}{slim}",
             steps,
             port=PYTHON_PORT,
-            settings=f"PYTHONUNBUFFERED=1{' PYTHONPATH=/app/src' if 'src' in root_files else ''}",
+            settings="PYTHONUNBUFFERED=1" + (f" PYTHONPATH={':'.join(paths)}" if paths else ""),
         ),
     )
 
