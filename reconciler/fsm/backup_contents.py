@@ -133,6 +133,7 @@ class BackupContents(VersionedStruct, frozen=True, kw_only=True, rename={"ui_set
     registry_mirrors: dict[str, tuple[str, ...]] = added_in_format(12, {})
     deploys: dict[str, Deploy] = added_in_format(12, {})
     backup_writer: tuple[str, ...] = ignorable_by_older_nodes(())
+    new_defaults_ms: int = ignorable_by_older_nodes(0)
 
 
 class Carried(NamedTuple):
@@ -437,6 +438,9 @@ STATE_FIELDS: dict[str, Carried | Dropped] = {
     "backup_writer": Carried(
         lambda state: state.backup_writer,
         lambda state, backup: tuple(sorted({*state.backup_writer, *backup.backup_writer})),
+    ),
+    "new_defaults_ms": Carried(
+        lambda state: state.new_defaults_ms, lambda _, backup: backup.new_defaults_ms
     ),
     "certificates": Carried(
         _extract_certificates,

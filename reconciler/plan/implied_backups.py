@@ -60,8 +60,12 @@ def find_implied_due_ms(state: State, name: str, settings: VolumeBackupSpec, now
 def _find_missed_night_ms(
     state: State, name: str, settings: VolumeBackupSpec, until_ms: int
 ) -> int:
-    """Return the last night up to `until_ms` for which no backup has started, or 0."""
-    since_ms = max(backup_schedule_start_ms(state, name), state.store.at_ms if state.store else 0)
+    """Return the last night up to `until_ms` for which no backup has started, or 0.
+
+    A night before the upgrade does not count, or its backups would pause services during the day.
+    """
+    store_ms = state.store.at_ms if state.store else 0
+    since_ms = max(backup_schedule_start_ms(state, name), store_ms, state.new_defaults_ms)
     return latest_due_time_ms(NIGHTLY_SCHEDULE, settings.timezone, since_ms, until_ms)
 
 

@@ -1,7 +1,7 @@
 """Decide whether a spec records a route's explicit `tls = false`. Pure.
 
 A route with a login redirects to HTTPS unless its manifest says so. Older nodes cannot read that
-choice, so both it and the redirect begin once all nodes are upgraded.
+choice, so both it and the redirect begin with a service's first deploy after the upgrade.
 """
 
 from __future__ import annotations
@@ -11,11 +11,24 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Service
 from reconciler.language.spec import ServiceSpec, Workload
 
 PLAIN_HTTP_FORMAT = 22
 
 _Spec = TypeVar("_Spec", bound=Workload)
+
+
+def can_redirect_logins(state: State, service: Service, spec: ServiceSpec) -> bool:
+    """Return True unless `spec` dates from before the upgrade, which has dropped any `tls = false`.
+
+    A scaling, a restart and a rollback reuse such a spec without reading its manifest.
+    """
+    return state.all_nodes_support_format(PLAIN_HTTP_FORMAT) and not any(
+        revision.at_ms < state.new_defaults_ms
+        and replace(state.spec_of_revision(revision), replicas=spec.replicas) == spec
+        for revision in service.revisions
+    )
 
 
 def with_recordable_plain_http(spec: _Spec, state: State) -> _Spec:

@@ -6,8 +6,10 @@ import httpx
 from msgspec.structs import replace
 
 from reconciler.edge.envoy.routes import CLAIMED_SCHEME_HEADER
+from reconciler.edge.routing_table import build_service_routing
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Node, Source
+from reconciler.language.spec import ServiceSpec
 from tests.edge.backends import EchoBackend
 from tests.edge.hosts import FakePublicCa
 from tests.edge.nodes import HOST, PLAIN_HOST, EdgeNode
@@ -19,6 +21,7 @@ from tests.edge.states import (
     with_secret,
 )
 from tests.language.manifests import read_texts
+from tests.plan.cluster import PlanningCluster
 
 MANIFEST = f"""service "web" {{
   image = "a:v1"
@@ -75,3 +78,21 @@ async def test_only_a_login_redirects_and_only_if_nothing_says_otherwise(
         )
         await node.apply_state(with_next_index(replace(staging, nodes={old.name: old})))
         assert await get("/admin") == 401
+
+
+def test_service_from_before_the_upgrade_redirects_only_from_its_next_manifest() -> None:
+    def redirects_after(spec: ServiceSpec) -> bool:
+        cluster.deploy(spec)
+        routing = build_service_routing(cluster.state, cluster.state.services["web"], frozenset())
+        return routing.routes[0][1].login_needs_https
+
+    manifest = (
+        f'service "web" {{ image = "a:v1"; port = 80; route "{HOST}" {{ auth = "admins" }} }}'
+    )
+    old = read_texts(manifest).manifest.services[0]
+    cluster = PlanningCluster()
+    cluster.add_node("node-1", 1, format=21)
+    cluster.deploy(old)
+    cluster.add_node("node-1", 1)
+    specs = (old, replace(old, replicas=2), replace(old, image="a:v2"), old)
+    assert list(map(redirects_after, specs)) == [False, False, True, False]

@@ -67,7 +67,12 @@ class PlanningCluster:
         return self.state
 
     def add_node(
-        self, name: str, number: int, cpu_milli: int = 4000, memory_bytes: int = 8 * GIB
+        self,
+        name: str,
+        number: int,
+        cpu_milli: int = 4000,
+        memory_bytes: int = 8 * GIB,
+        format: int = FORMAT,
     ) -> None:
         self.submit(
             c.RegisterNode(
@@ -77,7 +82,7 @@ class PlanningCluster:
                 agent="",
                 cpu_milli=cpu_milli,
                 memory_bytes=memory_bytes,
-                format=FORMAT,
+                format=format,
             )
         )
 

@@ -95,6 +95,15 @@ def test_previews_unused_volumes_drills_and_older_nodes_get_no_nightly_backup() 
         assert list_due(replace(state, **changes)) == {}
 
 
+def test_first_backup_after_the_upgrade_waits_for_the_night() -> None:
+    cluster = cluster_with(read_service(""))
+    cluster.add_node("node-1", 1, format=21)
+    cluster.state = replace(cluster.state, time_ms=cluster.state.time_ms + 9 * DAY_MS)
+    cluster.add_node("node-1", 1)
+    assert list_due(cluster.state, after_ms=0) == {}
+    assert list(list_due(cluster.state)) == ["web-data"]
+
+
 def test_node_runs_one_at_a_time_and_repeats_one_that_gave_way() -> None:
     cluster = cluster_with(read_service(""), read_service("", "wiki"))
     begin_night(cluster)
