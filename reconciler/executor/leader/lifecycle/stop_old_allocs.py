@@ -38,9 +38,13 @@ from reconciler.fsm.allocation_index import (
 from reconciler.fsm.state import AllocOrRun, State
 from reconciler.fsm.state_records import ENDED_STATUSES, Allocation
 from reconciler.fsm.stop_verdict import StopVerdict
-from reconciler.language.spec import ServiceSpec
+from reconciler.language.spec import (
+    DEFAULT_STOP_TIMEOUT_MS,
+    STATED_DEFAULT_STOP_TIMEOUT_MS,
+    ServiceSpec,
+)
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
-from reconciler.plan.alloc_stops import get_stop_timeout_ms, is_database
+from reconciler.plan.alloc_stops import get_stop_timeout_ms, is_database, list_stop_specs
 from reconciler.plan.dependency_order import (
     MAX_STOP_WAIT_S,
     is_meant_to_run,
@@ -349,6 +353,11 @@ def _requested_stop_timeout_ms(state: State, alloc_id: str) -> int:
     spec = state.live_spec(alloc.service)
     if alloc.status in ENDED_STATUSES and spec and spec.forbids_concurrent_containers:
         return 0  # its replacement may already run
+    timeouts_ms = dict.fromkeys(item.stop_timeout_ms for item in list_stop_specs(state, alloc))
+    if list(timeouts_ms) == [DEFAULT_STOP_TIMEOUT_MS, STATED_DEFAULT_STOP_TIMEOUT_MS]:
+        # Before format 22, a stated 10 s was stored as the default. A container that really has
+        # the longer default has started with it.
+        return DEFAULT_STOP_TIMEOUT_MS
     return get_stop_timeout_ms(state, alloc)
 
 
