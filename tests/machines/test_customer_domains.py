@@ -15,7 +15,7 @@ from reconciler.util.processes import pids_in_cgroup
 from tests.edge.nodes import LoadGenerator
 from tests.machines.cluster import ROOT, LabClusterFactory
 from tests.machines.customer_domains import CONTAINER_MB, CustomerDomains, limit_node_memory
-from tests.upgrade.versions import extract_release
+from tests.upgrade.versions import LAST_RELEASE_COMMIT, extract_release
 
 pytestmark = [
     pytest.mark.containers,
@@ -23,8 +23,6 @@ pytestmark = [
     pytest.mark.soak,
     pytest.mark.timeout(1800),
 ]
-
-LAST_RELEASE_WITHOUT_SHARED_SCRIPTS = "5b6f5b80"
 
 
 @pytest.fixture
@@ -89,7 +87,7 @@ def test_upgrade_and_way_back_fail_no_request_and_restart_nothing(
     site: CustomerDomains, tmp_path: Path
 ) -> None:
     machines = site.machines
-    old = extract_release(tmp_path, LAST_RELEASE_WITHOUT_SHARED_SCRIPTS)
+    old = extract_release(tmp_path, LAST_RELEASE_COMMIT)
     # Filter chains contain a module's path, so both versions need the same one, as in a package.
     installed = machines.trees[1] = shutil.copytree(old, tmp_path / "installed")
     machines.form_cluster(1)
