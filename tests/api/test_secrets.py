@@ -9,7 +9,11 @@ import json
 import httpx
 import pytest
 
+from reconciler.fsm import commands as c
 from reconciler.fsm.secret_encryption import decrypt_secret_value
+from reconciler.fsm.state_records import PinnedSecretVersion
+from reconciler.language.spec import encode_canonical_spec, spec_hash
+from tests.alarms.task_runs import TASK
 from tests.api.cluster import CLUSTER_KEY, ApiTestCluster, complete_deploy
 
 SECRET_VALUE = "postgres://u:hunter2@db/x"
@@ -105,6 +109,25 @@ async def test_secret_used_as_forge_token_cannot_be_deleted(api: httpx.AsyncClie
     response = await api.delete("/v1/secrets/forge")
     assert response.status_code == 409
     assert response.json()["detail"] == "secret forge is used by source app"
+
+
+async def test_secret_of_a_deleted_tasks_active_run_names_that_run(cluster: ApiTestCluster) -> None:
+    api = cluster.client()
+    await api.put("/v1/secrets/db.password", json={"value": SECRET_VALUE})
+    propose = cluster.nodes[0].ledger.propose_command
+    key = spec_hash(TASK)
+    await propose(c.StoreSpec(key, 0, 1, encode_canonical_spec(TASK), kind="task"))
+    pins = (PinnedSecretVersion(name="db.password", version=1),)
+    await propose(
+        c.StartRun(run="job-a1", name="job", spec_hash=key, digest="", node="node-1", secrets=pins)
+    )
+
+    problem = (await api.delete("/v1/secrets/db.password")).json()
+
+    assert problem["detail"] == "secret db.password is used by the active run job-a1"
+    assert "mill kill job-a1;" in problem["hint"]
+    await propose(c.SetRunStatus(run="job-a1", status="stopped", was="pending"))
+    assert (await api.delete("/v1/secrets/db.password")).status_code == 200
 
 
 NAME_CASES = [
