@@ -22,6 +22,7 @@ from reconciler.executor.rpc.resource_usage import (
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import persistent_volumes
 from reconciler.language.alarm_kinds import AlarmKind
+from reconciler.plan.alloc_stops import is_database
 from reconciler.plan.first_starts import is_volume_in_deploy
 from reconciler.util.sizes import format_approximate_size
 
@@ -215,13 +216,17 @@ def _advise_on_disk(state: State, node: str, file_system: FileSystemUsage) -> _A
 def _advise_on_volume(state: State, volume: str, file_system: FileSystemUsage) -> _Advice:
     """Return how to find files to delete. Only the volume's owner knows which ones can go."""
     for service in sorted(state.services):
-        for mount in persistent_volumes(state.live_spec(service)):
-            if mount.name == volume:
+        spec = state.live_spec(service)
+        for mount in persistent_volumes(spec):
+            if spec and mount.name == volume:
                 file = file_system.users[0].file
                 example = shlex.quote(posixpath.join(mount.path, file)) if file else "FILE"
+                way = f"mill exec {service} -- rm {example}"
+                if spec.port and is_database(spec):
+                    way = f"the commands of {service} itself, since rm can corrupt a database"
                 return _Advice(
-                    "enlarge the file system, or delete what is not needed, with "
-                    f"mill exec {service} -- rm {example}; list the volume's contents",
+                    f"enlarge the file system, or delete what is not needed, with {way}; list the "
+                    "volume's contents",
                     f"mill exec {service} -- du -ah -d 1 {shlex.quote(mount.path)}",
                 )
     deletion = f"; no service uses {volume}, so mill volume delete may free it"

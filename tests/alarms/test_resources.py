@@ -104,7 +104,8 @@ def test_full_volumes_explain_the_errors_of_a_client_and_of_nobody_else(
     alarms = report(shop, ROOMY, replace(FULL_VOLUMES, users=(user,)))
     disk = alarms["disk:node-1:volumes"]
     assert "volume data" in disk.summary
-    assert "mill exec db -- rm /data/big" in disk.hint
+    assert "the commands of db itself" in disk.hint
+    assert "/data/big" not in disk.hint
     assert (alarms["errors:web"].cause, alarms["errors:blog"].cause) == (disk.id, "")
     assert "roll it back" not in alarms["errors:web"].hint
     assert set(find_last_change_before_each_alarm(shop.state, list(alarms.values()))) == {
