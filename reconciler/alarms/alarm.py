@@ -39,8 +39,8 @@ class Alarm(msgspec.Struct, frozen=True, kw_only=True):
     part: str = ""
     headline: str = ""
     scope: FaultScope = ""
-    suspect: str = ""
-    """A fault that may explain this alarm, but has ended or began long before it."""
+    log_source: str = ""
+    """The service, allocation or run whose log is the evidence. Only the API reads that log."""
     failed_ms: int | None = None
     """For an alarm that outlasts its failure: the time of the last failure, or 0 if the newest
     evidence shows none."""
@@ -80,6 +80,7 @@ def make_alarm(
     command: str = "",
     headline: str = "",
     scope: FaultScope = "",
+    log_source: str = "",
     failed_ms: int | None = None,
 ) -> Alarm:
     """Create an alarm whose summary is also its only line in `mill status`."""
@@ -96,6 +97,7 @@ def make_alarm(
         command=command,
         headline=headline,
         scope=scope,
+        log_source=log_source,
         failed_ms=failed_ms,
     )
 

@@ -52,6 +52,7 @@ def evaluate_http_error_alarms(
                 hint=_advise(state, name, episode, (samples or {}).get(name) == 0),
                 failed_ms=None if samples is None else samples.get(name, 0),
                 command=f"mill logs {name}",
+                log_source=name,
                 headline=f"{name} is failing {share} of its requests",
             )
 

@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from msgspec.structs import replace
 
-from reconciler.alarms.alarm import Alarm
+from reconciler.alarms.alarm import Alarm, format_name_list
 from reconciler.alarms.inputs import AlarmEvaluationInputs
 from reconciler.errors import suggest_longer_deadline
+from reconciler.fsm.resource_uses import RunningWorkload, iter_running_workloads
 from reconciler.fsm.state import State
 from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.language.shared_limits_and_parsers import MAX_REPLICAS
 from reconciler.language.spec import ServiceSpec
+from reconciler.plan.needed_services import iter_needed_services
 from reconciler.plan.service_traffic import ServiceTraffic
 from reconciler.plan.serving import SignOfLife, find_sign_of_life, is_routed_while_unhealthy
 from reconciler.plan.stored_reasons import is_probe_timeout
@@ -30,6 +34,46 @@ def add_incident_advice(
     state: State, observed: AlarmEvaluationInputs, alarm: Alarm, now_ms: int
 ) -> Alarm:
     """Return the alarm with the facts and the commands that a person needs first."""
+    alarm = _add_advice_of_kind(state, observed, alarm, now_ms)
+    traits = alarm.kind.traits
+    if traits.has_workload_subject and traits.notifies and not traits.is_intentional:
+        return _prepend_hint(alarm, "; ".join(_iter_surrounding_facts(state, alarm.subject)))
+    return alarm
+
+
+def _iter_surrounding_facts(state: State, name: str) -> Iterator[str]:
+    """Name a workload's stopped dependencies, and the one-off runs beside it.
+
+    A run's command is left out, because it may contain a password.
+    """
+    workloads = {item.spec.name: item for item in iter_running_workloads(state)}
+    if (workload := workloads.get(name)) is None:
+        return
+    needed = list(iter_needed_services(state, workload.spec, workload.owner))
+    if stopped := [spec.name for spec in needed if not spec.replicas and not spec.per_node]:
+        verb = "is" if len(stopped) == 1 else "are"
+        yield f"it needs {format_name_list(stopped)}, which {verb} scaled to zero"
+    related = {spec.name for spec in needed} | {
+        other for other, item in workloads.items() if _get_stack(item) == _get_stack(workload)
+    }
+    runs = [
+        run.id
+        for run in sorted(state.runs.values(), key=lambda run: run.scheduled_ms)
+        if run.cause == "manual" and not run.has_ended and run.name in related
+    ]
+    if runs:
+        noun, verb = ("run", "is") if len(runs) == 1 else ("runs", "are")
+        yield f"the one-off {noun} {format_name_list(runs)} {verb} active"
+
+
+def _get_stack(workload: RunningWorkload) -> tuple[object, ...]:
+    spec = workload.spec
+    return workload.owner, spec.project_name, spec.environment and spec.environment.name
+
+
+def _add_advice_of_kind(
+    state: State, observed: AlarmEvaluationInputs, alarm: Alarm, now_ms: int
+) -> Alarm:
     if alarm.kind in (AlarmKind.DEPLOY, AlarmKind.SOURCE):
         return _prepend_hint(alarm, suggest_longer_deadline(alarm.summary))
     is_about_service = alarm.kind in (AlarmKind.SERVICE, AlarmKind.ERRORS)
@@ -116,7 +160,9 @@ def _name_failing_replica(state: State, traffic: ServiceTraffic, alarm: Alarm) -
         return alarm
     alloc, count, total = outlier
     what = f"{alarm.summary}; {alloc} on {nodes[alloc]} has {count / total:.0%} of the errors"
-    alarm = replace(alarm, summary=what, status_lines=(what,), command=f"mill logs {alloc}")
+    alarm = replace(
+        alarm, summary=what, status_lines=(what,), command=f"mill logs {alloc}", log_source=alloc
+    )
     if alarm.failed_ms == 0:
         return alarm  # its hint says that the service is recovering
     # The other replicas run the same version, so a rollback is no cure.

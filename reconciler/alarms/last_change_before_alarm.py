@@ -35,7 +35,7 @@ def find_last_change_before_each_alarm(
         alarm
         for alarm in alarms
         if alarm.since_ms
-        and not (alarm.cause or alarm.suspect)
+        and not alarm.cause
         and alarm.severity != "soon"
         and SHUTDOWN_REASON not in alarm.summary
         and not get_alarm_traits(alarm.kind).names_change

@@ -74,7 +74,7 @@ def link_to_lower_causes(
         if suspect:
             advice = "if it continues, check its logs" if alarm.kind == AlarmKind.ERRORS else hint
             hint = f"{advice}; it may follow from an earlier fault: {suspect}"
-        linked.append(replace(alarm, hint=hint, suspect=suspect))
+        linked.append(replace(alarm, hint=hint))
     return linked
 
 

@@ -43,6 +43,7 @@ def evaluate_task_alarms(state: State) -> Iterator[Alarm]:
                     ),
                     hint="check its logs, then run it again",
                     command=f"mill logs {failed.id}",
+                    log_source=failed.id,
                 )
             elif suspect := _find_survived_oom(task, runs.get(name, [])):
                 spec = state.task_specs.get(suspect.spec_hash)
@@ -54,6 +55,7 @@ def evaluate_task_alarms(state: State) -> Iterator[Alarm]:
                     f"task {name} {suspect.reason}",
                     since_ms=suspect.ended_ms,
                     command=f"mill logs {suspect.id}",
+                    log_source=suspect.id,
                     hint=f"check its result, raise its `{task_limit}`, and run it again",
                 )
             if _has_missed_schedule(state, task, runs.get(name, [])):

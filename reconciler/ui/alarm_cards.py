@@ -24,7 +24,7 @@ class AlarmCard(msgspec.Struct, frozen=True, kw_only=True):
 
     `summary`: one short sentence. `effects`: the cause's details, and the symptoms.
     `environment`: set if only that environment is affected, and production is not.
-    `author`: who made the last change, in `deploy`. `evidence`: the container's last log line.
+    `author`: who made the last change, in `deploy`. `evidence`: a line of a container's log.
     `commands`: commands with their descriptions, introduced by `commands_intro`.
     `subjects`: the subjects of all alarms in the group. `icon`: `bad` (failed), `warn` (will fail)
     or `intentional`. `needs_decision`: nothing is wrong, but mill waits for a user.
@@ -94,6 +94,11 @@ def _build_alarm_card(
         author = last_change.author
         commit = last_change.commit
         change = f"{root.last_change.summary}, {before} before"
+    evidence = strip_styles(deploy.record.logs[-1]) if deploy and deploy.record.logs else ""
+    if log := next((alarm.log for alarm in (root, *symptoms) if alarm.log), None):
+        evidence = (
+            f"{log.alloc}, {format_time_span(seconds_between(log.at, state.now))} ago: {log.line}"
+        )
     rank = _get_rank(root)
     source = state.find_source(root.subject) if root.kind == AlarmKind.SOURCE else None
     return AlarmCard(
@@ -112,7 +117,7 @@ def _build_alarm_card(
         commit=commit,
         deploy=deploy.id if deploy else root.last_change.deploy if root.last_change else "",
         change=change,
-        evidence=strip_styles(deploy.record.logs[-1]) if deploy and deploy.record.logs else "",
+        evidence=evidence,
         link=link,
         commands_intro=intro if command else "",
         commands=((command, description),) if command else (),

@@ -125,7 +125,7 @@ async def test_errors_after_their_cause_are_sent_only_if_they_continue(
     assert await shop.run(200, bad=bad) == sent
     assert not shop.suggests_rollback
     assert "Read-only" in shop.alarms["errors:web"].hint
-    assert not find_last_change_before_each_alarm(shop.state, list(shop.alarms.values()))
+    assert "errors:web" in find_last_change_before_each_alarm(shop.state, [*shop.alarms.values()])
 
 
 async def test_restarts_after_their_cause_are_sent_only_if_they_continue(shop: Shop) -> None:

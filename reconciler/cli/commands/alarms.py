@@ -120,11 +120,16 @@ def _format_alarm(row: AlarmRow) -> list[str]:
     """Format an alarm. One that results from another alarm is indented below its cause."""
     since = f" (for {format_age(row.since)})" if row.since else ""
     since += f", silenced until {row.silenced_until}" if row.silenced_until else ""
+    log = []
+    if row.log:
+        source = f"{sanitize_line(row.log.alloc)}, {format_age(row.log.at)} ago"
+        log.append(f"          log ({source}): {sanitize_line(row.log.line)}")
     if row.cause:
-        return [f"          as a result: {sanitize_line(row.what)}{since}"]
+        return [f"          as a result: {sanitize_line(row.what)}{since}", *log]
     fix = "; or: ".join(filter(None, (sanitize_line(row.hint), sanitize_line(row.line))))
     return [
         f"{row.severity:<8}{sanitize_line(row.what)}{since}",
+        *log,
         *(f"          {sanitize_line(more)}" for more in row.also or ()),
         *([f"          only in {sanitize_line(row.environment)}"] if row.environment else []),
         *([f"          impact: {sanitize_line(row.who)}"] if row.who else []),

@@ -71,6 +71,9 @@ _CONSEQUENCE_RE = re.compile(
 _SYSTEM_ERROR_RE = re.compile(
     r"operation not permitted|permission denied|no space left|read-only file system", re.IGNORECASE
 )
+_STACK_FRAME_OR_REQUEST_RE = re.compile(
+    r"^\s+(?:at |from |File \"|(?:errno|code|syscall|path):)|[A-Z] /\S* HTTP/\d|^Not Found: /"
+)
 
 _SHM_PATH = "/dev/shm"  # noqa: S108  # a path inside the container
 
@@ -105,6 +108,12 @@ def describe_container_exit(report: AllocReport, spec: Workload | None = None) -
             "a service must keep running in the foreground; use a `task` for a command that exits"
         )
     return f"{summary}: {cause}" if cause else summary
+
+
+def is_error_line(line: str) -> bool:
+    """Return True if a log line seems to report an error. Use it only to choose what to show."""
+    is_noise = _HARMLESS_RE.search(line) or _STACK_FRAME_OR_REQUEST_RE.search(line)
+    return not is_noise and bool(_ERROR_RE.search(line))
 
 
 def _select_fatal_lines(tail: tuple[str, ...]) -> tuple[str, ...]:

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import re
 
+from msgspec import UNSET
+from msgspec.structs import replace
+
 from reconciler.api.calls import alarms as calls
 from reconciler.api.server import responses
 from reconciler.api.server.bind import bind
 from reconciler.api.server.endpoint_definitions import RequestContext, require_leader_only_component
+from reconciler.api.server.views.alarm_logs import read_alarm_log_lines
 from reconciler.api.server.views.alarms import build_alarm_rows, compute_active_alarms
 from reconciler.api.types.alarms import (
     AlarmEpisodeRow,
@@ -27,10 +31,13 @@ _ALARM_NAME_RE = re.compile(r"[\w.:@* /-]{1,300}")
 async def list_alarms(ctx: RequestContext, _call: calls.ListAlarms) -> AlarmList:
     """List the active alarms, most severe first, with each root cause followed by its effects."""
     state = await ctx.read_cluster_state()
+    alarms = compute_active_alarms(state, ctx.server_dependencies)
+    rows = build_alarm_rows(alarms, ctx)
+    lines = await read_alarm_log_lines(ctx, state, alarms)
     return AlarmList(
         index=state.index,
         stale=responses.stale_read_response_field(ctx),
-        alarms=build_alarm_rows(compute_active_alarms(state, ctx.server_dependencies), ctx),
+        alarms=tuple(replace(row, log=lines.get(row.id, UNSET)) for row in rows),
         receivers=tuple(
             AlarmReceiverRow(
                 name=name,
