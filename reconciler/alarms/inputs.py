@@ -72,6 +72,8 @@ class AlarmEvaluationInputs(msgspec.Struct, frozen=True, kw_only=True):
     delivery_errors: Mapping[str, str] = {}
     separate_machines: bool = False
     leader: str = ""
+    suspended_commits: Mapping[str, str] = {}
+    """By suspended production source: the waiting commit, if the leader has read it."""
     http_failed_ms: Mapping[str, int] | None = None
     """By service: the time of its newest sample of responses if that failed, and otherwise 0."""
     traffic: Mapping[str, ServiceTraffic] = {}

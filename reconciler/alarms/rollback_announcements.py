@@ -226,6 +226,12 @@ def _describe_manual_rollback(history: ReleaseHistory, deploy: Deploy) -> str:
         text = f"{described or 'its release'} was rolled back to {restored}"
     else:
         names = [change.service for change in deploy.changes if change.action != "unchanged"]
+        if (
+            rollback
+            and rollback.release.base
+            and not any(map(rollback.release.deploy.find_service_change, names))
+        ):
+            described = ""  # the live release is a hotfix of other services
         text = format_name_list(names) + (f" of {described}" if described else "")
         text += f" {'was' if len(names) == 1 else 'were'} rolled back"
     text += f" by {user}" if user else ""

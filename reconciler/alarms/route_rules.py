@@ -8,16 +8,15 @@ from reconciler.alarms.alarm import Alarm, format_name_list
 from reconciler.alarms.inputs import AlarmEvaluationInputs
 from reconciler.executor.rpc.messages import ClosedRouteReport
 from reconciler.fsm.state import State
+from reconciler.fsm.state_records import STOP_REMINDER_MS
 from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.plan.maintenance import describe_maintenance_mode, list_maintenance_modes
-
-MAINTENANCE_REMINDER_MS = 3_600_000
 
 
 def evaluate_maintenance_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
     """Remind of each service whose maintenance mode may have been forgotten."""
     for name, mode in list_maintenance_modes(state):
-        if now_ms - mode.at_ms >= MAINTENANCE_REMINDER_MS:
+        if now_ms - mode.at_ms >= STOP_REMINDER_MS:
             yield Alarm(
                 kind=AlarmKind.MAINTENANCE,
                 subject=name,

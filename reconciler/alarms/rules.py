@@ -33,6 +33,7 @@ from reconciler.alarms.route_rules import evaluate_closed_route_alarms, evaluate
 from reconciler.alarms.service_rules import evaluate_secret_alarms, evaluate_service_alarms
 from reconciler.alarms.source_rules import evaluate_git_source_alarms
 from reconciler.alarms.stalled_operation_rules import evaluate_stalled_operation_alarms
+from reconciler.alarms.stop_reminders import evaluate_stop_reminders
 from reconciler.alarms.task_rules import evaluate_task_alarms
 from reconciler.alarms.volume_rules import (
     evaluate_backup_alarms,
@@ -80,6 +81,7 @@ RULES: Mapping[str, Callable[[RuleContext], Iterable[Alarm]]] = {
     "certificates": lambda c: evaluate_certificate_alarms(c.state, c.observed, c.now_ms),
     "routes": lambda c: evaluate_closed_route_alarms(c.observed),
     "maintenance": lambda c: evaluate_maintenance_alarms(c.state, c.now_ms),
+    "stops": lambda c: evaluate_stop_reminders(c.state, c.observed.suspended_commits, c.now_ms),
     "expiry": lambda c: evaluate_expiry_alarms(c.state, c.observed, c.now_ms),
     "exports": lambda c: evaluate_log_export_alarms(c.state, c.observed),
 }

@@ -137,7 +137,10 @@ def append_deploy_receipt(state: State, deploy: Deploy) -> State:
                 began=format_rfc3339(deploy.started_ms),
                 ended=format_rfc3339(deploy.ended_ms),
                 reason=deploy.failure.reason[:MAX_TEXT_CHARS] if deploy.failure else "",
-                origin=deploy.origin,
+                # Older nodes drop these fields, and every node must sign the same bytes.
+                origin=msgspec.structs.replace(
+                    deploy.origin, requested_by="", is_unexplained_stop=False
+                ),
                 changed=tuple(entry for entry in changed if entry.action != "unchanged"),
                 by_hand=tuple(state.manual_actions.values()),
                 secrets=tuple(

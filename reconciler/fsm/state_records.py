@@ -306,6 +306,17 @@ class DataRollback(ImmutableRecord, frozen=True, kw_only=True, since=17):
         return tuple(backup.volume for backup in self.backups)
 
 
+STOP_REMINDER_MS = 3_600_000
+"""How long a stop without a reason, or maintenance mode, lasts until its reminder."""
+
+
+class UnexplainedStop(ImmutableRecord, frozen=True):
+    """A user's scaling of a service to zero, without a reason."""
+
+    by: str
+    at_ms: int
+
+
 class Service(ImmutableRecord, frozen=True, kw_only=True, rename={"source_spec_hash": "sourced"}):
     """A service and its retained revisions, oldest first.
 
@@ -326,6 +337,8 @@ class Service(ImmutableRecord, frozen=True, kw_only=True, rename={"source_spec_h
     upgrades: tuple[UpgradeRecord, ...] = added_in_format(17, ())
     rejected_secrets: tuple[PinnedSecretVersion, ...] = ignorable_by_older_nodes(())
     """Versions of secrets that a user's rollback has undone: see `plan/rejected_secrets.py`."""
+    unexplained_stop: UnexplainedStop | None = ignorable_by_older_nodes(None)
+    """It outlasts a release that starts the service, whose rollback may stop it again."""
 
     def find_revision(self, number: int) -> Revision | None:
         """Return the retained revision with this number, or None."""
@@ -588,6 +601,8 @@ class SchedulePause(ImmutableRecord, frozen=True, since=10):
     by: str
     at_ms: int
     reason: str = ""
+    is_unexplained: bool = ignorable_by_older_nodes(False)
+    """The user gave no reason, not even for the audit log. False for a pause before format 22."""
 
 
 class Task(ImmutableRecord, frozen=True, kw_only=True, rename={"source_spec_hash": "sourced"}):
@@ -715,6 +730,10 @@ class DeployTrigger(ImmutableRecord, frozen=True, kw_only=True):
     """The user who approved the commit, if its source requires approval."""
     gates_bypassed_by: str = added_in_format(7, "")
     """The admin who deployed the commit regardless of its source's release gates."""
+    requested_by: str = ignorable_by_older_nodes("")
+    """The user who asked for the deploy of a commit, as with a discard, a retry or a rebuild."""
+    is_unexplained_stop: bool = ignorable_by_older_nodes(False)
+    """It scales a service to zero, and the user gave no reason."""
 
 
 class DeployFailure(
@@ -1420,6 +1439,7 @@ class PendingSync(ImmutableRecord, frozen=True, kw_only=True, since=8):
     """With `--discard-hotfix`, the identities of the manual changes that ran at the request."""
     at_ms: int = ignorable_by_older_nodes(0)
     allow_unsafe: tuple[str, ...] = ignorable_by_older_nodes(())
+    by: str = ignorable_by_older_nodes("")
 
 
 _DecisionKind = Literal["suspended", "hold", "failed", "cancelled", "repeat"]
@@ -1493,6 +1513,11 @@ class SourceSuspension(ImmutableRecord, frozen=True, kw_only=True, since=10):
     by: str = ""
     reason: str = ""
     at_ms: int = 0
+    is_unexplained: bool = ignorable_by_older_nodes(False)
+    """As in `SchedulePause`."""
+
+    def is_reminder_due(self, now_ms: int) -> bool:
+        return self.is_unexplained and now_ms - self.at_ms >= STOP_REMINDER_MS
 
 
 class KeptTaskVersion(ImmutableRecord, frozen=True, order=True, since=10):

@@ -1163,6 +1163,9 @@ class NodeServer:
             get_service_traffic=lambda: (
                 self.leadership.agents.service_traffic if self.leadership.agents else {}
             ),
+            get_suspended_commits=lambda: (
+                self.leadership.sources.get_suspended_commits() if self.leadership.sources else {}
+            ),
             get_http_failed_ms=lambda: (
                 self.leadership.agents.http_failed_ms if self.leadership.agents else None
             ),

@@ -36,7 +36,12 @@ from reconciler.fsm.state_records import (
     PinnedSecretVersion,
     ReleaseGates,
     RivalCluster,
+    SchedulePause,
+    Service,
+    Source,
+    SourceSuspension,
     Token,
+    UnexplainedStop,
     VolumeBackups,
 )
 from reconciler.language.alarm_kinds import AlarmKind
@@ -57,6 +62,31 @@ def update(state: State, table: str, name: str, **fields: Any) -> State:
 
 def forget_maintenance_mode(state: State, since_ms: int) -> State:
     return update(state, "services", "shop", maintenance=MaintenanceMode("ada", since_ms - DAY_MS))
+
+
+def forget_scaling(state: State, since_ms: int) -> State:
+    spec = replace(state.live_spec("shop"), name="idle", replicas=0, routes=())
+    revision = replace(state.live_revision("shop"), spec_hash="idle", deploy="")
+    stop = UnexplainedStop("ada", since_ms - DAY_MS)
+    service = Service(
+        name="idle", vip="", live=revision.number, revisions=(revision,), unexplained_stop=stop
+    )
+    return put(put(state, "specs", "idle", spec), "services", "idle", service)
+
+
+def forget_pause(state: State, since_ms: int) -> State:
+    pause = SchedulePause("ada", since_ms - DAY_MS, is_unexplained=True)
+    return put(
+        state,
+        "tasks",
+        "digest",
+        replace(state.tasks["cleanup"], name="digest", pause=pause, missed_ms=0),
+    )
+
+
+def forget_suspension(state: State, since_ms: int) -> State:
+    suspension = SourceSuspension(at_ms=since_ms - DAY_MS, is_unexplained=True)
+    return put(state, "sources", "frozen", Source(name="frozen", url="", suspension=suspension))
 
 
 def make_usage(disk_free: int = 50 * GIB, memory_free: int = 4 * GIB) -> MachineUsage:
@@ -264,6 +294,16 @@ FAULTS: dict[AlarmKind, tuple[Fault, ...]] = {
         ),
     ),
     AlarmKind.MAINTENANCE: (Fault("maintenance:shop", "soon", patch=forget_maintenance_mode),),
+    AlarmKind.STOPPED: (Fault("stopped:idle", "soon", patch=forget_scaling),),
+    AlarmKind.PAUSED: (Fault("paused:digest", "soon", patch=forget_pause),),
+    AlarmKind.SUSPENDED: (
+        Fault(
+            "suspended:frozen",
+            "soon",
+            patch=forget_suspension,
+            inputs={"suspended_commits": {"frozen": "a" * 40}},
+        ),
+    ),
     AlarmKind.SECRET: (
         Fault(
             "secret:shop", start=lambda world: world.cluster.set_secret("key"), patch=outdate_secret

@@ -29,9 +29,10 @@ earlier message has named the same service."""
 
 
 def get_name(alarm_id: str) -> str:
-    """Return the service or task that an alarm is about, or else its id."""
+    """Return the service or task that fails, or else the alarm's id."""
     kind, subject, *part = alarm_id.split(":")
-    return subject if AlarmKind(kind).traits.has_workload_subject and not part else alarm_id
+    is_workload = AlarmKind(kind).traits.has_workload_subject and not part
+    return subject if is_workload and kind not in ("stopped", "paused") else alarm_id
 
 
 class Team:

@@ -55,6 +55,8 @@ IGNORED_FACTS = (
     "replaced_versions",
     "upgrades",
     "tolerated_image_volumes",
+    "unexplained_stop",
+    "is_unexplained",
     "ended_sessions",
 )
 """The parts of the state that follow from fields which an older release ignores."""
@@ -86,6 +88,9 @@ def do_ordinary_work(world: World) -> State:
     world.run("mill git rollback prod", "mill git resume prod")
     world.deploy("hotfix")
     world.run("mill hotfix discard web")
+    for reason in ("", " --why freeze"):
+        stops = ("scale worker=0", "tasks report --pause", "git suspend prod")
+        world.run(*(f"mill {stop}{reason}" for stop in stops))
     world.run("mill volume backup data")
     world.cluster.wait(60.0)
     return world.cluster.processes[world.cluster.log.leader].node.ledger.state

@@ -42,6 +42,7 @@ def build_commit_request(
             author=commit.author,
             subject=commit.subject,
             no_cache=options.no_cache,
+            requested_by=options.by,
         ),
     )
 

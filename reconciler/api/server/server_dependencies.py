@@ -83,6 +83,7 @@ class ApiServerDependencies(msgspec.Struct, frozen=True):
     incidents: IncidentMemory = msgspec.field(default_factory=IncidentMemory)
     get_http_failed_ms: Callable[[], Mapping[str, int] | None] = lambda: None
     get_service_traffic: Callable[[], Mapping[str, ServiceTraffic]] = dict
+    get_suspended_commits: Callable[[], Mapping[str, str]] = dict
     is_ingress_ready: Callable[[], bool] = lambda: False
     peers: PeerClient | None = None
     audit: AuditLog | None = None

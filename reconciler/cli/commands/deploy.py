@@ -501,21 +501,25 @@ def restart_services(
 
 @click.command("scale", cls=MillCommand)
 @click.argument("target", metavar="SERVICE=N")
+@click.option("--reason", default="", metavar="TEXT", help="Reason for the audit log, like --why")
 @pass_settings
 @accept_short_names("workload", "changes", "target", pattern="([^=]+)=")
-def scale_service(settings: CliSettings, target: str) -> int:
+def scale_service(settings: CliSettings, target: str, reason: str) -> int:
     """Set the number of replicas of a service.
+
+    If you stop a production service without a reason, mill sends a reminder after an hour.
 
     Arguments:
       SERVICE=N: Service and number of replicas; 0 stops the service
 
     Examples:
       mill scale web=3
-      mill scale worker=0
+      mill scale worker=0 --reason 'not needed until May'
     """
     service, equals, count = target.partition("=")
     if not service or not equals or not (count.isascii() and count.isdigit()):
         raise click.UsageError(f"invalid argument {target}: expected SERVICE=N")
+    settings.why = reason or settings.why
     return follow_deploy_stream(settings, lambda client: client.scale(service, int(count)))
 
 

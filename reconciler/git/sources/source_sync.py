@@ -19,9 +19,12 @@ from msgspec.structs import replace
 
 from reconciler.errors import Conflict, MillError, Unavailable
 from reconciler.executor.wait_for_roll_forwards import wait_for_roll_forwards
+from reconciler.fsm.cluster_restore import is_paused_by_restore
 from reconciler.fsm.commands import RecordPendingSync, RecordSourcePoll
+from reconciler.fsm.environment_names import PRODUCTION_NAMES
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
+    STOP_REMINDER_MS,
     Deploy,
     GateVerdict,
     HotfixComparison,
@@ -95,6 +98,8 @@ from reconciler.plan.stored_reasons import is_waiting_for_watch
 
 log = structlog.get_logger()
 
+SUSPENDED_POLL_INTERVAL_S = 60.0
+"""Each look at a suspended source reads its waiting commit again."""
 PAUSE_TIMEOUT_S = 15.0
 """How long a request waits for a running poll and its deploy before the request is refused."""
 WATCH_RECHECK_DELAY_S = 1.0
@@ -152,6 +157,9 @@ class SourceSync:
         self._requested_commit = ""  # the commit that the last such fetch has found
         self._next_repair_at = 0.0
         self._repair_note = ""  # why the running commit could not be deployed again
+        self._next_head_check_at = 0.0
+        self.suspended_commit = ""
+        """The waiting commit, once the reminder of a suspension is due."""
         self.memory = SyncMemory()
         self.recorder = SourceRecorder(self._ledger, name)
         self.timer = PollTimer()
@@ -160,6 +168,7 @@ class SourceSync:
         """Record the results of deploys since the last poll, then sync unless suspended."""
         for command in list_source_corrections(self._ledger.state, self.recorder.source):
             await self._ledger.propose_command(command)
+        await self._check_suspended_commit()
         if self.recorder.is_suspended:
             return
         await self._finish_inherited_deploy()
@@ -167,6 +176,25 @@ class SourceSync:
             await self._moves.review_pending_moves(self.recorder.source)
         await self._sync()
         await self._record_hotfix_comparisons()
+
+    async def _check_suspended_commit(self) -> None:
+        """Find the commit that a forgotten suspension holds up. Nothing is recorded or deployed."""
+        source = self.recorder.source
+        is_due = source.suspension and source.suspension.is_reminder_due(
+            self._ledger.clock.wall_ms()
+        )
+        now_s = asyncio.get_running_loop().time()
+        if (
+            not is_due
+            or source.environment not in PRODUCTION_NAMES
+            or is_paused_by_restore(self._ledger.state)
+        ):
+            self.suspended_commit = ""
+        elif now_s >= self._next_head_check_at:
+            self._next_head_check_at = now_s + SUSPENDED_POLL_INTERVAL_S
+            if head := await self._repositories.find_head(source):
+                is_known = head in (source.applied, *source.quarantined)
+                self.suspended_commit = "" if is_known else head
 
     async def _sync(self) -> None:
         # Fetch.
@@ -463,7 +491,7 @@ class SourceSync:
         is_postponed = not options.no_cache or is_rebuild_postponed(
             self._ledger.state, source, used.commit, obstacles
         )
-        rebuild = PendingSync(commit=used.commit, no_cache=True)
+        rebuild = PendingSync(commit=used.commit, no_cache=True, by=used.by)
         await self.recorder.set_pending(rebuild if used.no_cache and is_postponed else None)
 
     def _remember_result(
@@ -539,6 +567,9 @@ class SourceSync:
             if is_waiting_for_watch(source) and not source.is_suspended:
                 watch_s = seconds_until_watch_may_be_replaced(self._ledger.state, source, now_ms)
                 wait_s = min(wait_s, watch_s or WATCH_RECHECK_DELAY_S)
+        suspension = source and source.suspension
+        if suspension and suspension.is_unexplained and not suspension.is_reminder_due(now_ms):
+            wait_s = min(wait_s, (suspension.at_ms + STOP_REMINDER_MS - now_ms) / 1000)
         await self.timer.wait(wait_s, now_ms)
 
     def request_sync(self) -> None:

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from reconciler.fsm.apply_images import images_still_to_build
 from reconciler.fsm.deploy_ids import deploy_number, deploy_order
 from reconciler.fsm.events import BuildFinishedEvent, ClusterEventData, Event
+from reconciler.fsm.source_deploy_holds import describe_commit
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
     ChangeAction,
@@ -58,8 +59,8 @@ _CHANGES_BY_NOTE_KIND: dict[str, tuple[ChangeKind, ChangeStatus, str]] = {
 class ClusterChange(msgspec.Struct, frozen=True, kw_only=True):
     """One change to the cluster, such as a deploy, a restore or a drain.
 
-    - `by`: the commit's author or the token's name; "" if mill acted by itself or the user is
-      unknown.
+    - `by`: the user who asked for it, or else the commit's author; "" if mill acted by itself or
+      the user is unknown.
     - `subject`: the deploy id, volume, secret or node.
     - `services`: the affected services and tasks.
     - `commits`: the commit that each of them runs after a deploy, if it is known.
@@ -386,7 +387,7 @@ def _change_from_deploy(
         has_migrated=bool(migrations),
         is_reverted=bool(deploy.reverted_by),
         is_replaced=is_replaced,
-        by="" if origin.kind == "watch" else origin.author or origin.token,
+        by="" if origin.kind == "watch" else origin.requested_by or origin.author or origin.token,
         preview=preview,
         detail=deploy.failure.reason if deploy.failure else "",
         approved_by=origin.approved_by,
@@ -416,6 +417,8 @@ def _describe_deploy(
     if removal and not origin.commit:
         teardown = preview and origin.kind == "git"
         return "removal", f"{preview}: preview removed" if teardown else f"Removed {names}"
+    if origin.requested_by:  # the commit's subject alone would read as that user's work
+        return "deploy", f"Deployed {names} from {describe_commit(origin)}"
     if origin.kind == "git":
         return "deploy", origin.subject or f"Deployed {names}"
     return "deploy", origin.subject or f"Deployed {names} by hand"

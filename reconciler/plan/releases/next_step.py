@@ -330,6 +330,10 @@ def find_next_step_for_service(state: State, service: Service) -> NextStep | Non
     difference = find_service_difference(state, service)
     if difference is None or (source and source.hold and difference.kind == "rollback"):
         return None
+    if difference.kind == "scale" and state.live_spec(name) == state.specs.get(
+        service.source_spec_hash
+    ):
+        return None  # it was scaled back to the manifest's count
     situation = f"{name} has drifted from source {service.owner}"
     show = f"mill git show {service.owner}"
     if difference.kind == "commit":

@@ -42,6 +42,8 @@ class SyncOptions(msgspec.Struct, frozen=True):
     no_cache: bool = False
     rollbacks: tuple[str, ...] = ()
     allow_unsafe: tuple[str, ...] = ()
+    by: str = ""
+    """The user who gave the options."""
 
     @property
     def requires_redeploy(self) -> bool:
@@ -83,14 +85,16 @@ def bind_requests(
         no_cache=any(item.no_cache for item in items),
         discarded_changes=tuple(sorted(set().union(*discards))) if discards else None,
     )
-    return None if bound == PendingSync(commit=commit) else bound
+    if bound == PendingSync(commit=commit):
+        return None
+    return msgspec.structs.replace(bound, by=next((item.by for item in items if item.by), ""))
 
 
 def find_gated_rebuild(source: Source) -> PendingSync | None:
     """Return a gated source's pending `--no-cache` for a new commit, without the other options."""
     pending = source.pending_sync
     if source.gates and pending and pending.no_cache and pending.commit != source.applied:
-        return PendingSync(commit=pending.commit, no_cache=True)
+        return PendingSync(commit=pending.commit, no_cache=True, by=pending.by)
     return None
 
 
@@ -134,6 +138,7 @@ def find_sync_options(source: Source, commit: str) -> SyncOptions:
         forced=pending.retry or bool(resume and resume.is_retry and resume.commit == commit),
         allow_empty=pending.allow_empty,
         allow_unsafe=pending.allow_unsafe,
+        by=pending.by,
         discard_hotfix=pending.discarded_changes is not None,
         discarded_changes=pending.discarded_changes,
         # A revert ends a hold only if it has the running images.

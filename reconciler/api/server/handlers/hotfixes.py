@@ -64,8 +64,9 @@ async def discard_hotfix(
     source, hotfix = _require_hotfix(state, name, call.hotfix)
     names = list_workloads_of_same_hotfix(state, source, name)
     warnings = list_warnings_of_discard(state, source, names)
+    options = SyncOptions(discards=tuple(names), by=ctx.caller_name)
     chosen = await ctx.server_dependencies.sources.discard_hotfix(
-        source, SyncOptions(discards=tuple(names)), call.commit, is_dry_run=is_dry_run
+        source, options, call.commit, is_dry_run=is_dry_run
     )
     if others := ", ".join(other for other in names if other != name):
         warnings.insert(0, f"the same hotfix is also discarded for {others}")

@@ -107,7 +107,9 @@ async def set_schedule_pause(
             hint=f"write one line of at most {MAX_REASON_CHARS} characters",
         )
     await ctx.server_dependencies.ledger.propose_command(
-        SetTaskSchedulePause(task.name, is_paused, ctx.caller_name, reason)
+        SetTaskSchedulePause(
+            task.name, is_paused, ctx.caller_name, reason, ctx.lacks_reason(reason)
+        )
     )
     state = ctx.local_cluster_state
     return _task_response(ctx, state, state.tasks.get(task.name, task))

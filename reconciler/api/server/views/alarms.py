@@ -49,6 +49,7 @@ def compute_active_alarms(state: State, backend: ApiServerDependencies) -> tuple
             delivery_errors=notifier.delivery_errors if notifier else {},
             http_failed_ms=backend.get_http_failed_ms(),
             traffic=backend.get_service_traffic(),
+            suspended_commits=backend.get_suspended_commits(),
         ),
         backend.clock.wall_ms(),
         backend.incidents,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import msgspec
 from msgspec import UNSET, UnsetType
 
 from reconciler.api.server import responses
@@ -21,6 +20,7 @@ from reconciler.plan.releases.change_history import list_unaffected_workloads
 from reconciler.plan.releases.watch_scope import is_covered
 from reconciler.plan.releases.watch_tracker import CommitWatch
 from reconciler.plan.serving import is_healthy_and_released
+from reconciler.versioned_structs import copy_shared_fields
 
 
 def build_deploy_record(
@@ -126,6 +126,6 @@ def _unbuilt_workloads(deploy: Deploy) -> tuple[str, ...]:
 
 def deploy_trigger_to_response(origin: DeployTrigger) -> DeployOrigin:
     """Convert the record of who or what triggered a deploy to its API representation."""
-    fields = msgspec.structs.asdict(origin)
+    fields = copy_shared_fields(origin, DeployOrigin)
     optional = ("no_cache", "approved_by", "gates_bypassed_by")
     return DeployOrigin(**fields | {name: fields[name] or UNSET for name in optional})

@@ -156,8 +156,9 @@ async def scale_service(ctx: RequestContext, call: calls.ScaleService) -> Respon
             f"invalid number of replicas: {replicas}", hint=f"use a number from 0 to {MAX_REPLICAS}"
         )
     key = deploy_idempotency_key(ctx)
-    request = ScaleRequest(name, replicas, ctx.build_deploy_trigger("scale"), key)
-    return await _start_change(ctx, call, request)
+    origin = ctx.build_deploy_trigger("scale")
+    origin = replace(origin, is_unexplained_stop=not replicas and ctx.lacks_reason())
+    return await _start_change(ctx, call, ScaleRequest(name, replicas, origin, key))
 
 
 async def remove_services(ctx: RequestContext, call: calls.RemoveServices) -> Response:

@@ -53,7 +53,8 @@ async def release_commit(ctx: RequestContext, call: calls.ReleaseCommit) -> GitS
     elif steps.hold:
         await sources.resume(name, ctx.caller_name, commit)
     else:
-        await sources.sync(name, SyncOptions(forced=bool(steps.retry)), commit)
+        options = SyncOptions(forced=True, by=ctx.caller_name) if steps.retry else SyncOptions()
+        await sources.sync(name, options, commit)
     if steps.approve:
         await record_approval(ctx, name, commit, renews=is_chosen)
     return build_git_source_response(ctx, ctx.local_cluster_state, name)
