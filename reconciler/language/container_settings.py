@@ -39,7 +39,7 @@ from reconciler.language.spec import (
     Workload,
     is_cdi_name,
 )
-from reconciler.language.symbol_table import ManifestReadCursor
+from reconciler.language.symbol_table import ManifestReadCursor, SymbolTable
 from reconciler.language.syntax_tree import (
     Block,
     InterpolationRef,
@@ -688,6 +688,18 @@ def _content_fields(
             cursor_for_referenced_file(cursor, included.path, SourceText(included.path, raw)), raw
         )
     }
+
+
+def is_content_of_included_file(content: Template, text: str, is_template: bool) -> bool:
+    """Return True if `from` would read a file with `text` as `content`."""
+    cursor = ManifestReadCursor(SymbolTable(), SourceText("", ""), 0)
+    try:
+        fields = _content_fields(
+            cursor, _IncludedFile("", text.encode(), 0), is_template=is_template
+        )
+    except DiagnosticError:
+        return False
+    return fields["content"] == content
 
 
 def _parse_file_template(cursor: ManifestReadCursor, raw: str) -> Template:

@@ -93,6 +93,11 @@ def _normalize_prefix(prefix: str) -> str:
     return f"{path or '/'}?" if _FIXED_ENDPOINT_RE.fullmatch(path) else path
 
 
+def format_forward_auth(target: ForwardAuthTarget) -> str:
+    """Return the URL that `read_forward_auth` reads as `target`."""
+    return target.url if _normalize_prefix(target.prefix) == target.prefix else f"{target.url}/*"
+
+
 def check_style(target: ForwardAuthTarget) -> CheckStyle:
     """Return how the checks of a route pass the request's path to its authentication service."""
     _, separator, query = target.prefix.partition("?")

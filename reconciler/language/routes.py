@@ -452,7 +452,7 @@ PAGE_ATTRIBUTES = ("maintenance", "error_page")
 MAX_PAGE_BYTES = 32_000
 """Pages are kept small because all of them are sent to every node's Envoy on each route change."""
 _MAX_PAGE_EXCERPT_CHARS = 60
-_PAGE_FILE_RE = re.compile(r"[\w./-]+\.(?:html?|txt)")
+PAGE_FILE_RE = re.compile(r"[\w./-]+\.(?:html?|txt)")
 
 
 def read_maintenance_page_content(cursor: ManifestReadCursor, value: SyntaxValue) -> str:
@@ -461,7 +461,7 @@ def read_maintenance_page_content(cursor: ManifestReadCursor, value: SyntaxValue
     The value is inline text, or the name of a file if it ends in .html or .txt.
     """
     content = read_string(cursor, value)
-    if _PAGE_FILE_RE.fullmatch(content):
+    if PAGE_FILE_RE.fullmatch(content):
         path, data = read_referenced_file(cursor, value)
         try:
             content = decode_text(data, quote_for_message(path))
@@ -485,7 +485,7 @@ def is_maintenance_page_file_reference(cursor: ManifestReadCursor, value: Syntax
     inline text.
     """
     try:
-        return _PAGE_FILE_RE.fullmatch(read_string(cursor, value)) is not None
+        return PAGE_FILE_RE.fullmatch(read_string(cursor, value)) is not None
     except DiagnosticError:
         return False
 

@@ -76,7 +76,7 @@ class BlockSchema(NamedTuple):
         """Render the attributes that differ from their defaults, for a one-line summary: `tls`,
         `size 5G`.
         """
-        defaults = _struct_defaults(type(spec))
+        defaults = get_spec_defaults(type(spec))
         values = {
             name: getattr(spec, field.spec_field)
             for name, field in self.attributes.items()
@@ -90,7 +90,8 @@ class BlockSchema(NamedTuple):
 
 
 @cache
-def _struct_defaults(kind: type[msgspec.Struct]) -> dict[str, object]:
+def get_spec_defaults(kind: type[msgspec.Struct]) -> dict[str, object]:
+    """Return the default of each field, which is `msgspec.NODEFAULT` for a required one."""
     return {
         field.name: field.default
         if field.default_factory is msgspec.NODEFAULT

@@ -4,7 +4,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 import unicodedata
 from bisect import bisect_right
@@ -176,10 +175,15 @@ class DiagnosticError(Exception):
         self.hint = hint
 
 
+_ESCAPES = str.maketrans(
+    {"\\": r"\\", '"': r"\"", "\n": r"\n", "\r": r"\r", "\t": r"\t", "\f": r"\u000c"}
+)
+
+
 def quote_string(value: str) -> str:
     """Quote a value as a manifest string literal, escaping any interpolation."""
-    quoted = json.dumps(value, ensure_ascii=False).replace("${", "$${").replace("%{", "%%{")
-    return FORBIDDEN_CHAR_RE.sub(lambda match: f"\\u{ord(match[0]):04x}", quoted)
+    escaped = value.translate(_ESCAPES).replace("${", "$${").replace("%{", "%%{")
+    return '"' + FORBIDDEN_CHAR_RE.sub(lambda match: f"\\u{ord(match[0]):04x}", escaped) + '"'
 
 
 def quote_for_message(text: str) -> str:

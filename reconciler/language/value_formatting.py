@@ -48,7 +48,7 @@ def format_nonempty_list(value: tuple[str, ...]) -> str:
 
 def format_cores(cpu_milli: int) -> str:
     """Format millicores as cores: `0.25`, `2`."""
-    return f"{cpu_milli / 1000:g}" if cpu_milli < 100_000_000 else str(cpu_milli // 1000)
+    return f"{cpu_milli / 1000:.7g}" if cpu_milli < 100_000_000 else str(cpu_milli // 1000)
 
 
 def format_size(memory_bytes: int) -> str:

@@ -35,7 +35,7 @@ sources and their commits, and `cluster_file` compares the cluster's own setting
 | Does a new image change the data? | `upgrades`, `database_upgrades`, `upgraded_data_advice` |
 | Which access rules does a rollback keep? | `kept_access_rules`, `access_rules` |
 | Does a login redirect to HTTPS? | `plain_http` |
-| How is a spec stored? | `spec_commands` |
+| How is a spec stored, or exported? | `spec_commands`, `manifest_export` |
 | What does a rollback with data restore? | `data_rollback` |
 | Which backups are made? | `backups`, `backup_needs`, `implied_backups` |
 | Which backups are tested and kept? | `backup_verification`, `backup_retention` |
