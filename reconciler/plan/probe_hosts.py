@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from reconciler.language.spec import ServiceSpec
 
 
@@ -10,6 +12,11 @@ def select_probe_host(spec: ServiceSpec) -> str:
     if spec.restored_probe_host is not None:
         return spec.restored_probe_host
     return spec.health.host or next(iter(_list_served_hosts(spec)), "")
+
+
+def keep_restored_probe_host(spec: ServiceSpec, live: ServiceSpec | None) -> ServiceSpec:
+    """Return `live` if it differs only by the host from a rollback, which no manifest can state."""
+    return live if live and spec == replace(live, restored_probe_host=None) else spec
 
 
 def warn_about_probe_host(old: ServiceSpec | None, new: ServiceSpec | None) -> list[str]:

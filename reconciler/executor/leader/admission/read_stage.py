@@ -151,7 +151,8 @@ async def _read_manifest(
         sent, state, dependencies
     )
     stack = build_stack_record(reading, request)
-    takeovers = list_takeovers(stack, state, request) if request.preview is None else ()
+    specs = reading.specs_in_source_order()
+    takeovers = list_takeovers(stack, specs, state, request) if request.preview is None else ()
     # This must precede the secrets, which would be generated under their new names.
     project_warnings = check_project(original, reading, stack, state, request)
     unseal = dependencies.unseal

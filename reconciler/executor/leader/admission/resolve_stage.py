@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TypeVar
 
+from msgspec.structs import replace
+
 from reconciler.executor.leader.admission.declared_secrets import changed_route_secret_problems
 from reconciler.executor.leader.admission.environments import environment_of_request
 from reconciler.executor.leader.admission.image_resolver import (
@@ -35,11 +37,13 @@ from reconciler.language.spec import Workload
 from reconciler.plan.cpu_origin import with_cpu_origin
 from reconciler.plan.declared_secrets import with_declared_secret_versions
 from reconciler.plan.diff import (
+    MANUAL_OWNER,
     DesiredService,
     new_seccomp_profile_warning,
     with_default_seccomp_profile,
 )
 from reconciler.plan.plain_http import with_recordable_plain_http
+from reconciler.plan.probe_hosts import keep_restored_probe_host
 from reconciler.plan.releases.image_rebuilds import UNPATCHED_IMAGE, predates_rebuild
 from reconciler.plan.standby_choice import with_recordable_standby
 from reconciler.plan.tasks import DesiredTask
@@ -89,6 +93,11 @@ async def resolve(
         )
         for spec in declared.services
     ]
+    if manifest.request.owner == MANUAL_OWNER:
+        services = [
+            replace(item, spec=keep_restored_probe_host(item.spec, state.live_spec(item.spec.name)))
+            for item in services
+        ]
     services = with_declared_secret_versions(services, intent.secrets, state)
     services = [with_rolled_back_secrets(item, state, manifest.request) for item in services]
     tasks = [

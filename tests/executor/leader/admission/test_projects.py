@@ -301,7 +301,8 @@ async def test_takeover_of_another_stack_is_refused_but_an_update_is_not(
 
 async def test_moved_stack_that_keeps_its_host_is_only_warned(harness: AdmissionHarness) -> None:
     await deploy(harness, make_stack())
-    admitted = await deploy(harness, make_stack(), "gallery/stack.mill")
+    changed = make_stack().replace("cpu = 0.1", "cpu = 0.2")
+    admitted = await deploy(harness, changed, "gallery/stack.mill")
     assert admitted.view.takeovers[0] in admitted.start.warnings
 
 
