@@ -97,6 +97,7 @@ nav:
       - Recover lost data: guides/lost-data.md
       - Password rotation: guides/rotation.md
       - If someone leaves: guides/lost-access.md
+      - Leave mill: guides/leave-mill.md
   - All topics: reference/index.md
   - Apps:
       - Generate a manifest: reference/new.md

@@ -121,7 +121,7 @@ REFUSED = """
     AddSource AllowPreview ApplyClusterFile AssignSecretToSource BackUpVolume CancelVolumeWork
     ChangeSource ConfigureAcme ConfigureEncryption CreateToken DeleteSecret DeleteVolume
     DeleteRepository DeployCommitPreview DisableAcme DisablePreviews DownloadClusterBackup DrainNode
-    FinishRestore
+    ExportManifests FinishRestore
     KeepOrphanedData LabelNode ListAuditRecords ListTokens MoveVolume PlanUserRevocation PruneImages
     RebuildCluster RegisterHostFolder RemoveAccessRule RemoveGates RemoveNode RemoveRegistryMirrors
     RemoveSource RenewCertificate RestoreAllVolumes RestoreClusterFromFile RestoreClusterFromStore

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from reconciler.api.calls import Call, ProjectParam, Route
-from reconciler.api.types.manifests import EffectiveManifest
+from reconciler.api.types.manifests import EffectiveManifest, ManifestExport
 from reconciler.api.types.rows import ServiceList, ServiceResponse
 
 
@@ -26,3 +26,9 @@ class ShowManifest(Call[EffectiveManifest], frozen=True):
 
     route = Route("GET", "/v1/services/{name}/manifest", role="read")
     name: str
+
+
+class ExportManifests(Call[ManifestExport], frozen=True):
+    """Export everything that was deployed by hand as manifests."""
+
+    route = Route("GET", "/v1/manifests", role="admin")

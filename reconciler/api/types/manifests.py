@@ -1,6 +1,10 @@
-"""Response type of a service's effective manifest."""
+"""Response types of a service's effective manifest, and of the export of manifests."""
 
 from __future__ import annotations
+
+from typing import Literal
+
+import msgspec
 
 from reconciler.api.types.answers import ApiResponse
 
@@ -16,3 +20,22 @@ class EffectiveManifest(ApiResponse, frozen=True, kw_only=True):
     name: str
     revision: int
     settings: dict[str, str]
+
+
+class OmittedSourceRow(msgspec.Struct, frozen=True):
+    """A source that an export leaves out. `url` is its repository, or "" for a preview."""
+
+    kind: Literal["source", "environment", "preview"]
+    name: str
+    url: str
+
+
+class ManifestExport(ApiResponse, frozen=True, kw_only=True):
+    """The manifests of everything that was deployed by hand (`GET /v1/manifests`).
+
+    `files` maps relative paths to contents in base64. Each project has its own directory.
+    """
+
+    files: dict[str, bytes]
+    omitted: tuple[OmittedSourceRow, ...]
+    warnings: tuple[str, ...]

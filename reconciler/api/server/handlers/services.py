@@ -1,7 +1,8 @@
-"""Handlers that list and show services."""
+"""Handlers that list, show and export services."""
 
 from __future__ import annotations
 
+import asyncio
 from collections import ChainMap
 from collections.abc import Mapping
 
@@ -23,14 +24,23 @@ from reconciler.api.server.views.services import (
     build_service_rows,
     group_active_allocations_by_service,
 )
-from reconciler.api.types.manifests import EffectiveManifest
+from reconciler.api.types.manifests import EffectiveManifest, ManifestExport, OmittedSourceRow
 from reconciler.api.types.rows import RevisionRow, ServiceList, ServiceResponse
 from reconciler.errors import NotFound
+from reconciler.executor.leader.admission.shared_forward_auth import share_production_auth_services
+from reconciler.executor.requests import DeployRequest
 from reconciler.fsm.state import State, sort_allocations_by_id
-from reconciler.fsm.state_records import ENDED_STATUSES, Revision, Service
+from reconciler.fsm.state_records import ENDED_STATUSES, Revision, Service, Source
+from reconciler.language.project_rewriting import rewrite_for_project
 from reconciler.language.service_and_task_blocks import render_spec_fields
 from reconciler.language.spec import ServiceSpec
 from reconciler.plan.diff import truncate_and_append_hash
+from reconciler.plan.manifest_export import (
+    ExportedProject,
+    export_projects,
+    iter_omission_warnings,
+    list_inexact_specs,
+)
 from reconciler.plan.plan_json import format_pinned_image
 from reconciler.plan.releases.rollback_targets import find_previous_revision
 from reconciler.plan.releases.running import find_commit_of_revision
@@ -161,8 +171,62 @@ async def show_manifest(ctx: RequestContext, call: calls.ShowManifest) -> Effect
     )
 
 
+async def export_manifests(ctx: RequestContext, _call: calls.ExportManifests) -> ManifestExport:
+    """Return the manifests of everything that was deployed by hand, and name the rest."""
+    state = await ctx.read_cluster_state()
+    files: dict[str, bytes] = {}
+    warnings = list(iter_omission_warnings(state))
+    for project in await asyncio.to_thread(export_projects, state):
+        directory = project.name and f"{project.name}/"
+        project_files = {directory + name: data for name, data in project.files.items()}
+        files |= project_files
+        warnings += await _check_export(ctx, state, project, project_files)
+    return ManifestExport(
+        index=state.index,
+        stale=responses.stale_read_response_field(ctx),
+        files=files,
+        omitted=tuple(_describe_source(state, item) for _, item in sorted(state.sources.items())),
+        warnings=tuple(warnings),
+    )
+
+
+async def _check_export(
+    ctx: RequestContext, state: State, project: ExportedProject, files: dict[str, bytes]
+) -> list[str]:
+    """Read a project's export as a deploy would, and warn unless that gives the running specs.
+
+    Manifests that were deployed separately may conflict, or exceed the limits of a single one.
+    """
+    original = await ctx.server_dependencies.deploys.parse_manifest(files, {}, "export")
+    if original.problems:
+        return [
+            f"{problem.location} must be edited before it can be deployed: {problem.message}"
+            + (problem.hint and f"; {problem.hint}")
+            for problem in original.problems
+        ]
+    reading = await asyncio.to_thread(rewrite_for_project, original)
+    if project.name:
+        reading = share_production_auth_services(
+            original.manifest, reading, state, DeployRequest(files=files), project.name
+        )
+    return [
+        f"a deploy of the export would change {name}, because no manifest can state all of its "
+        "settings; see the difference with: mill plan"
+        for name in list_inexact_specs(project.running, reading.manifest)
+    ]
+
+
+def _describe_source(state: State, source: Source) -> OmittedSourceRow:
+    if source.name in state.preview_sources:
+        return OmittedSourceRow("preview", source.name, "")
+    return OmittedSourceRow(
+        "environment" if source.environment else "source", source.name, source.url
+    )
+
+
 CALLS = bind(
     calls.ListServices.handled_by(list_services),
     calls.ShowService.handled_by(show_service),
     calls.ShowManifest.handled_by(show_manifest),
+    calls.ExportManifests.handled_by(export_manifests),
 )
