@@ -91,7 +91,6 @@ nav:
       - Remove a project: guides/remove-a-project.md
       - Move to another server: guides/move-servers.md
       - Unattended install: guides/unattended-install.md
-      - Monitoring and log export: guides/monitoring.md
       - Upgrade PostgreSQL: guides/database-upgrades.md
       - Keep images up to date: guides/image-updates.md
       - Recover lost data: guides/lost-data.md

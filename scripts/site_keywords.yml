@@ -97,12 +97,6 @@ guides/lost-data.md:
   what-a-dead-machine-loses: >-
     rpo, data loss window
 
-guides/monitoring.md:
-  get-notified: >-
-    dead man's switch
-  see-metrics: >-
-    grafana, grafana dashboard, scrape config, prometheus.yml
-
 guides/monorepo.md:
   deploy-the-apps-of-a-monorepo: >-
     monorepo, multiple apps one repository, shared package, pnpm workspace, turborepo, multiple dockerfiles, frontend
@@ -1231,6 +1225,8 @@ reference/monitoring.md:
     axiom, log aggregation
   if-logs-do-not-arrive: >-
     log drain not working, missing exported logs, remove log drain
+  see-metrics: >-
+    grafana, grafana dashboard, scrape config, prometheus.yml
 
 reference/networking.md:
   connect-one-service-to-another: >-
