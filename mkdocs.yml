@@ -149,7 +149,6 @@ nav:
       - Cluster file: reference/cluster-file.md
       - Local cluster: reference/dev.md
       - Upgrade notes: reference/upgrading.md
-      - Upgrading from before 0.12: reference/upgrading-before-0.12.md
   - Concepts:
       - concepts/cluster.md
       - concepts/deploys.md

@@ -325,7 +325,8 @@ def install_support_files(staging_dir: Path) -> None:
         )
     doc_dir = staging_dir / "usr/share/doc/mill"
     shutil.copytree(ROOT / "docs", doc_dir, copy_function=shutil.copyfile)
-    shutil.copyfile(ROOT / "README.md", doc_dir / "README.md")
+    for name in ("README.md", "UPGRADE-HISTORY.md"):
+        shutil.copyfile(ROOT / name, doc_dir / name)
     write_manual(staging_dir / "usr/share/man/man1/mill.1.gz")
 
 

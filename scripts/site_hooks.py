@@ -36,14 +36,23 @@ INTRODUCTION_BOOST = 0.3
 SHORT_SECTION_WORDS = 100
 LENGTH_EXPONENT = 0.2
 """The theme ignores length, so a long section would win by containing more words by chance."""
-UNSEARCHED_PREFIX = "reference/upgrading"
+UPGRADE_HISTORY = "UPGRADE-HISTORY.md"
+UNSEARCHED_PAGES = ("reference/upgrading.md", UPGRADE_HISTORY)
 """The upgrade notes mention every subject, but describe how it used to be."""
 _ATTRIBUTE_TABLE_RE = re.compile(r"<table>(?=\s*<thead>\s*<tr>\s*<th>attribute</th>\s*<th>type<)")
 _LIST_ITEM_RE = re.compile(r"(?:-|\d+\.) ")
 
 
 def on_files(files: Files, config: MkDocsConfig) -> Files:
-    """Add the examples that the manual links to, which are outside `docs/`."""
+    """Add the examples and the notes that the manual links to, which are outside `docs/`."""
+    files.append(
+        File.generated(
+            config,
+            UPGRADE_HISTORY,
+            content=(ROOT / UPGRADE_HISTORY).read_text().replace("](docs/", "]("),
+            inclusion=InclusionLevel.NOT_IN_NAV,
+        )
+    )
     for name in ("repo", "stack", "unattended"):
         for path in sorted((ROOT / "examples" / name).rglob("*")):
             if path.is_file() and "__pycache__" not in path.parts:
@@ -73,10 +82,11 @@ def on_page_context(_context: object, page: Page, config: MkDocsConfig, nav: Nav
 
 
 def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
-    """Rewrite the links between the manual and the examples, and indent the list items."""
-    if page.file.src_uri.startswith(UNSEARCHED_PREFIX):
+    """Rewrite the links between the manual and the files outside it, and indent the list items."""
+    if page.file.src_uri in UNSEARCHED_PAGES:
         page.meta["search"] = {"exclude": True}
-    markdown = markdown.replace("](../../examples/", "](../examples/")
+    for outside in ("examples/", UPGRADE_HISTORY):
+        markdown = markdown.replace(f"](../../{outside}", f"](../{outside}")
     return _indent_list_items(markdown.replace("](../../docs/", "](../../"))
 
 

@@ -17,7 +17,7 @@ USER_PAGES = [
     page
     for page in PAGES
     if page.parent.name != "internals"
-    and page.name not in ("upgrading-before-0.12.md", "dependencies.md", "upgrading.md")
+    and page.name not in ("UPGRADE-HISTORY.md", "dependencies.md", "upgrading.md")
 ]
 """The other pages also name functions, other packages, and names that no longer exist."""
 OTHER_NAMES = """

@@ -9,7 +9,7 @@ import pytest
 
 from tests.docs.pages import PAGES, read_page, read_prose, relative_name
 
-LISTS = ("language", "api", "commands", "upgrading", "upgrading-before-0.12")
+LISTS = ("language", "api", "commands", "upgrading")
 TOPIC_PAGES = [page for page in PAGES if page.parent.name == "reference" and page.stem not in LISTS]
 MAX_CELL_WORDS = 30
 MAX_RELEASE_RULES_WORDS = 5_000

@@ -116,7 +116,7 @@ def test_search_omits_the_upgrade_notes(site: Path) -> None:
     sections = json.loads((site / "search/search_index.json").read_text())["docs"]
     pages = {section["location"].partition("#")[0] for section in sections}
     assert "reference/backups.html" in pages
-    assert [page for page in pages if "upgrading" in page] == []
+    assert [page for page in pages if "upgrading" in page or "UPGRADE" in page] == []
 
 
 def test_site_build_fails_if_search_keywords_refer_to_a_missing_section(tmp_path: Path) -> None:
