@@ -403,7 +403,7 @@ def roll_back_services(
       mill rollback web --to 3 --dry-run
       mill rollback web worker --hold
       mill rollback web --keep-routes
-      mill rollback gitea --with-data --volume db
+      mill rollback gitea --with-data --volume db-data
     """
     if with_data:
         if keep_routes or restore_access:

@@ -251,7 +251,7 @@ async def recover_and_delete_database(shop: BusyShop) -> None:
     shop.write("wiki/app.mill", WIKI.replace("VOLUME", WIKI_VOLUME))
     await shop.follow(
         "docs/reference/volumes.md#recover-a-database-that-had-no-volume",
-        {"keep db-data": "keep wiki"},
+        {"keep db": "keep wiki"},
         before="cd wiki\n",
     )
 
