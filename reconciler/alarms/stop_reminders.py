@@ -31,9 +31,9 @@ def evaluate_stop_reminders(
                     AlarmKind.STOPPED,
                     name,
                     "soon",
-                    f"{name} is still stopped: {stop.by or 'a user'} scaled it to zero",
+                    f"{name} is still stopped: it was scaled to zero by {stop.by}",
                     since_ms=stop.at_ms,
-                    hint="start it again; if the stop is deliberate, set `replicas = 0` in its "
+                    hint="start it again; if the stop is deliberate, set replicas = 0 in its "
                     f"manifest, or run: mill scale {name}=0 --why REASON",
                     command=f"mill scale {name}={replicas}",
                 )
@@ -48,7 +48,7 @@ def evaluate_stop_reminders(
                     AlarmKind.PAUSED,
                     name,
                     "soon",
-                    f"the schedule of {name} is still paused: {pause.by or 'a user'} paused it",
+                    f"the schedule of {name} is still paused: it was paused by {pause.by}",
                     since_ms=pause.at_ms,
                     hint="resume it; if the pause is deliberate, run: "
                     f"mill tasks {name} --pause --reason REASON",
@@ -68,7 +68,7 @@ def _remind_of_suspension(source: Source, commit: str, now_ms: int) -> Iterator[
             name,
             "soon",
             f"source {name} is still suspended: commit {commit[:7]} is waiting, because "
-            f"{suspension.by or 'a user'} suspended it",
+            f"it was suspended by {suspension.by}",
             since_ms=suspension.at_ms,
             hint="resume it; if the suspension is deliberate, run: "
             f"mill git suspend {name} --reason REASON",

@@ -21,6 +21,7 @@ import httpx
 import pytest
 
 from reconciler.api.server.app import CALLS
+from reconciler.api.types.tokens import REASON
 from reconciler.cli.commands.backup import BACKUP_FILE_MAGIC
 from reconciler.cli.helptext import iter_all_commands
 from reconciler.cli.main import cli
@@ -148,6 +149,7 @@ NEEDS = {
     "restore --store": "",
     "rollback --reason": "--hold web",
     "rollback --volume": "--with-data web",
+    "scale": "web=0",
     "spawn": "web",
     **dict.fromkeys(("tasks --pause", "tasks --resume"), "web"),
     "tasks --reason": "--pause web",
@@ -231,6 +233,8 @@ class RecordingProxy:
             if route.method == method and (match := re.fullmatch(pattern, url.path))
         )
         parameters |= {item.field: headers.get(item.name, "") for item in route.headers}
+        if REASON in headers:
+            parameters["reason"] = headers[REASON]
         self.fields |= {
             f"{method}={route.path}",
             *(f"{name}={unquote(value)}" for name, value in parameters.items()),
