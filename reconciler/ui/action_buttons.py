@@ -197,6 +197,10 @@ def _rollback_action(
     commit = (
         (("commit", _format_commit(live), _format_commit(previous)),) if previous.commit else ()
     )
+    old_tag = image_tag(service.image)
+    new_tag = image_tag(previous.image)
+    image = (("image", old_tag, new_tag),) if old_tag != new_tag else ()
+    target = (previous.commit or "")[:7] or (new_tag if image else f"revision {previous.number}")
     # With --to, the command would also bring back that revision's number of replicas.
     to = f" --to {previous.number}" if previous.replicas == service.replicas.desired else ""
     return ActionButton(
@@ -204,11 +208,11 @@ def _rollback_action(
         path=f"/services/{name}/rollback",
         command=f"mill rollback {name}{to}{' --hold' if source and offers_hold else ''}",
         expected=str(previous.number),
-        submit_label=f"Roll back to {(previous.commit or '')[:7] or image_tag(previous.image)}",
+        submit_label=f"Roll back to {target}",
         can_rehearse=True,
         changes=(
             *commit,
-            ("image", image_tag(service.image), image_tag(previous.image)),
+            *image,
             ("revision", str(service.revision), str(previous.number)),
         ),
         steps=(strategy_text, drift_warning) if source else (strategy_text,),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -88,3 +89,33 @@ def test_changed_values_are_whole(tmp_path: Path) -> None:
         for text in (*pages, stack.user.read("mill hotfix list")):
             assert old in text
             assert new in text
+
+
+def test_events_name_the_user_of_each_action(tmp_path: Path) -> None:
+    with running_stack(tmp_path, "--after staging --approval") as stack:
+        stack.edit("fix", "blog")
+        assert stack.run("mill deploy --hold").code == 0
+        stack.git("checkout", ".")
+        stack.push("v2", "blog")
+        stack.settle()
+        stack.faults["blog", "v2"] = Fault("sick")
+        stack.user.read("mill hotfix resolve blog")
+        stack.user.read(f"mill git approve prod --commit {stack.git('rev-parse', 'HEAD')[:7]}")
+        stack.wait_until(lambda: stack.has_container("blog", "v2"), "the new version starts")
+        deploy = stack.reader.get_json("/v1/deploys")["deploys"][0]["id"]
+        stack.user.read(f"mill cancel {deploy}")
+        stack.settle()
+        home = stack.user.open_page("/").text
+        assert (f"root cancelled {deploy}" in home, "was rolled back" in home) == (True, False)
+        stack.user.read("mill rollback blog --hold --reason 'slow; very slow'")
+        stack.settle()
+        headlines = [row.get("headline") for row in stack.reader.get_json("/v1/alarms")["alarms"]]
+        assert any("(slow; very slow)" in (text or "") for text in headlines), headlines
+        events = stack.user.open_page("/events").text
+        for pattern in (
+            r"Resolved hotfix d-\d+ \(prod\) \S+ root: \w{7} has its fix",
+            r"Approved a commit for prod \S+ root:",
+            r"cancelled by root; approved by root",
+            r"by root \(slow; very slow\)",
+        ):
+            assert re.search(pattern, events), events

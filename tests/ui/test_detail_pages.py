@@ -125,14 +125,10 @@ async def test_log_page_merges_services_and_filters_by_pattern_and_time() -> Non
         assert f"web failed {XSS_PAYLOAD}" in page
         assert "2\u00a0lines" in page
         assert "mill logs web worker --grep '(?i)FAILED <'" in page
-        page = await read_main(
-            client, "/logs", name="web", since="2023-11-14T22:10:30Z", until="2023-11-14T22:11:30Z"
-        )
-        assert ("web started" in page, "web failed" in page, "web done" in page) == (
-            False,
-            True,
-            False,
-        )
+        for since in ("2023-11-14T22:10:30Z", "2023-11-14T22:10:30", "22:10:30"):
+            page = await read_main(client, "/logs", name="web", since=since, until="22:11:30")
+            shown = [f"web {word}" in page for word in ("started", "failed", "done")]
+            assert shown == [False, True, False]
         assert "No lines match." in await read_main(client, "/logs", grep="absent")
 
 
@@ -353,7 +349,9 @@ async def test_node_page_shows_actual_usage_beside_the_reservations(sample: Samp
 async def test_log_lines_are_shown_without_terminal_styles(sample: SampleCluster) -> None:
     client, logs = await sign_in(sample.cluster), sample.cluster.nodes[0].logs
     (alloc,) = sample.ledger.state.active_allocs_of_service("db")
-    row = LogRow("2023-11-15T21:40:10.000Z", alloc.id, "stdout", "\x1b[1;31mERROR\x1b[0m: full")
+    row = LogRow(
+        "2023-11-15T21:40:10.000Z", alloc.id, "stdout", "\x1b[2J\x1b[1;31mERROR\x1b[0m: full"
+    )
     logs.lines[alloc.id] = [row]
     assert "ERROR: full" in await read_main(client, "/logs", name="db")
     assert "ERROR: full" in await read_main(client, "/services/db")

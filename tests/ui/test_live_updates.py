@@ -3,12 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from typing import Any
 
 import pytest
 
 from reconciler.api.types.rows import LogRow
 from reconciler.fsm import commands as c
+from tests.api.admission_cluster import (  # noqa: F401
+    MODULE_EVENT_LOOP,
+    AdmissionCluster,
+    admission_cluster,
+    parser_pool,
+)
 from tests.api.cluster import ApiTestCluster
 from tests.ui.browser import BrowserTab
 from tests.ui.conftest import record_failed_deploy, start_concurrent_deploy
@@ -33,8 +40,11 @@ class LivePage:
         """Add the sample's history, and sign in again, because it outlasts a session."""
         sample = SampleCluster(self.cluster)
         await sample.populate()
-        await self.open((await self.cluster.client().post("/v1/session")).json()["path"])
+        await self.sign_in()
         return sample
+
+    async def sign_in(self) -> None:
+        await self.open((await self.cluster.client().post("/v1/session")).json()["path"])
 
     async def open(self, path: str) -> None:
         await asyncio.to_thread(self.tab.navigate, self.cluster.nodes[0].url + path)
@@ -45,6 +55,18 @@ class LivePage:
 
     async def wait_until(self, condition: str) -> None:
         await asyncio.to_thread(self.tab.wait_until, condition)
+
+    async def submit(self, action: str, *, clicks: int = 1, **fields: str) -> str:
+        """Fill in and send the form whose path ends in `action`. Return the next page's text."""
+        await self.evaluate(
+            f"""window.form = document.querySelector('form[action$="/{action}"]');
+            form.parentElement.open = true;
+            for (const [name, value] of Object.entries({json.dumps(fields)}))
+                form[name].value = value;
+            for (let n = 0; n < {clicks}; n++) form.querySelector("button").click()"""
+        )
+        await self.wait_until("!window.form && document.readyState === 'complete'")
+        return await self.evaluate("main.innerText")
 
     async def cause_update(self) -> None:
         """Start an unrelated deploy, and wait until the page has handled an update with it."""
@@ -177,6 +199,38 @@ async def test_rehearsal_keeps_the_choices_of_the_rollback_form(
     await live.wait_until(f"!window.old && {form}?.checkVisibility()")
     assert await live.evaluate(f"[{form}.hold.checked, {form}.reason.value]") == [False, "slow"]
     assert "--hold" not in await live.evaluate(f"{form}.querySelector('.submit-row').innerText")
+
+
+@MODULE_EVENT_LOOP
+async def test_service_is_scaled_to_zero_and_back_and_events_name_each_action(
+    admission_cluster: AdmissionCluster,  # noqa: F811
+    chromium: BrowserTab,
+) -> None:
+    live = LivePage(admission_cluster.cluster, chromium)
+    ledger = admission_cluster.cluster.nodes[0].ledger
+    await admission_cluster.deploy('service "web" { image = "web:1" }')
+    await add_source(live.cluster)
+    await live.sign_in()
+    await live.open("/services/web")
+    await live.submit("scale", replicas="0", clicks=2)
+    _, scaling = ledger.state.deploys
+    await admission_cluster.finish_deploy(scaling)
+    await live.open("/")
+    assert "web is stopped" in await live.evaluate("main.innerText")
+    await live.open("/services/web")
+    assert "Scaled web to 2" in await live.submit("scale", replicas="2")
+    await live.submit("cancel")
+    await ledger.propose_command(c.EndRollback(ledger.state.running_deploys()[0].id, "cancelled"))
+    for command in (
+        c.RecordExec(container="web-1", node="node-1", by="ada", command="sh"),
+        c.SuspendSource(source="prod", by="ada", reason="freeze"),
+    ):
+        await ledger.propose_command(command)
+    await live.open("/events")
+    events = await live.evaluate("main.innerText")
+    await asyncio.to_thread(chromium.reset)
+    for text in ("scaled to 0", "cancelled by ", "ada: sh", "Suspended source prod", "ada: freeze"):
+        assert text in events
 
 
 async def test_open_task_list_shows_a_killed_run_as_stopped(

@@ -32,6 +32,7 @@ async def test_waiting_commit_is_shown_with_its_gates_and_plan(cluster: ApiTestC
     read_only_page = (await (await sign_in_as(cluster, "read")).get("/sources")).text
     assert "registry.test/search:v1@" in read_only_page
     assert "/approve/" not in read_only_page
+    assert ["may not approve" in text for text in (page, read_only_page)] == [False, True]
 
 
 async def test_approval_of_suspended_source_does_not_promise_a_deploy(

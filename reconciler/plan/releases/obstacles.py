@@ -256,6 +256,8 @@ def describe_failed_deploy(deploy: Deploy) -> Obstacle:
     reason = deploy.failure.reason if deploy.failure else deploy.outcome.replace("_", " ")
     rollback = deploy.reverted_by or deploy.id
     text = f"{deploy.origin.commit[:7]} was rolled back by {rollback}: {reason}"
+    if deploy.failure and (user := deploy.failure.cancelled_by):
+        text = f"{user} cancelled {deploy.id}, the deploy of {deploy.origin.commit[:7]}"
     text = add_dependency_advice(text, deploy)
     return Obstacle(
         "cancelled" if is_cancelled_by_user(deploy) else "failed", text, deploy=deploy.id
