@@ -138,10 +138,10 @@ def describe_planned_commit(source: SourceRow, plan: DeployPlanResponse) -> list
     return [*sentences, *map(capitalize_and_add_period, notices)]
 
 
-def add_plan_to_resume(
+def add_plan_to_button(
     button: ActionButton, source: SourceRow, result: PlanResult | None
 ) -> ActionButton:
-    """Add the subject and the changes of the commit to a Resume button, if it has been planned."""
+    """Add the subject and the changes of the commit that ends a button's path, if it is planned."""
     plan = result.plan if result else None
     if plan is None or not button.path.endswith(f"/{plan.commit}"):
         return button

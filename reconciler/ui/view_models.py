@@ -248,13 +248,17 @@ def build_source_view(
         if fix.source == source.name
         if fix.record or not (source.hold and fix.service in rolled_back)
     )
-    resolves = filter(None, (action_buttons.build_resolve_button(fix.first) for fix in hotfixes))
+    resolves = [
+        release_gates.add_plan_to_button(button, source, plan)
+        for fix in hotfixes
+        if (button := action_buttons.build_resolve_button(fix.first))
+    ]
     releases = release_gates.build_release_buttons(source, plan)
     # No poll reads the gates for a rolled-back head, so a closed window may refuse its release.
     needs_resume = not releases or (source.gates and source.gates.window and not source.gated)
     if needs_resume and (plan or not source.next_release):  # A pending plan may bring a release.
         releases += (
-            release_gates.add_plan_to_resume(button, source, plan)
+            release_gates.add_plan_to_button(button, source, plan)
             for button in action_buttons.build_end_hold_buttons(source, stage)
         )
     waiting = release_gates.build_waiting_commit(source, plan)

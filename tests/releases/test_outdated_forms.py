@@ -20,7 +20,9 @@ def test_approval_from_before_a_resolved_hotfix_is_refused(tmp_path: Path) -> No
         stack.push("better", "blog")
         stack.settle()
         outdated = find_form(stack.user.open_page("/sources/prod"), "/approve/")
-        assert stack.run("mill hotfix resolve blog").code == 0
+        resolve = find_form(stack.user.open_page("/sources/prod"), "/resolve/")
+        assert "“better”" in resolve.text
+        assert stack.user.submit(resolve).status_code == 303
         stack.settle()
         page = stack.user.open_page("/sources/prod")
         assert not find_form(page, "/approve/")

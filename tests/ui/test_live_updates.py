@@ -233,11 +233,10 @@ async def test_service_is_scaled_to_zero_and_back_and_events_name_each_action(
         assert text in events
 
 
-async def test_open_task_list_shows_a_killed_run_as_stopped(
+async def test_log_of_a_run_holds_still_and_the_open_task_list_shows_its_kill_as_stopped(
     cluster: ApiTestCluster, live: LivePage
 ) -> None:
     await live.populate()
-    await live.open("/tasks")
     node = cluster.nodes[0]
     spec_hash = node.state.tasks["stock"].spec_hash
     for command in (
@@ -250,6 +249,14 @@ async def test_open_task_list_shows_a_killed_run_as_stopped(
             cause="manual",
         ),
         c.SetRunStatus(run="stock-x", status="running", was="pending"),
+    ):
+        await node.ledger.propose_command(command)
+    await live.open("/tasks/stock-x")
+    await live.evaluate("window.logs = output; null")
+    await live.cause_update()
+    assert await live.evaluate("logs.isConnected")
+    await live.open("/tasks")
+    for command in (
         c.SetRunStatus(run="stock-x", status="stopping", was="running", reason="stopped by ada"),
         c.SetRunStatus(run="stock-x", status="stopped", was="stopping"),
     ):
