@@ -375,7 +375,7 @@ MEASURE_CONFIRMATIONS_JS = """[...document.querySelectorAll(".action")].flatMap(
 
 
 @MODULE_EVENT_LOOP
-async def test_confirmations_with_long_values_fit_a_phone_and_a_laptop(
+async def test_pages_and_confirmations_with_long_values_fit_a_phone_and_a_laptop(
     admission_cluster: AdmissionCluster,  # noqa: F811
     chromium: BrowserTab,
 ) -> None:
@@ -383,18 +383,30 @@ async def test_confirmations_with_long_values_fit_a_phone_and_a_laptop(
     for value in ("a", "b"):
         variable = f'{"LONG_NAME_" * 6} = "https://example.com/{value * 90}"'
         manifest = f'service "web" {{ image = "web:1"; memory = "64M"; env {{ {variable} }} }}'
+        manifest += f"""
+            service "{"w" * 40}" {{
+              image = "web:{value * 40}"; memory = "64M"; port = 80
+              route "{"h" * 60}.example.com" {{ }}
+              route "*" {{ }}
+            }}
+            task "{"t" * 40}" {{ image = "task:1"; memory = "64M" }}"""
         response = await admission_cluster.deploy(manifest)
         assert response.status_code == 202, response.text
     base = admission_cluster.cluster.nodes[0].url
     login_path = (await admission_cluster.api.post("/v1/session")).json()["path"]
+
+    details = ("/sources/website", f"/services/{'w' * 40}", f"/deploys/{response.json()['id']}")
 
     def list_overflows() -> list[str]:
         overflows = []
         chromium.navigate(base + login_path)
         for width in (360, 1280):
             chromium.set_viewport(width, 800)
-            for path in ("/services/web", "/sources/website", "/volumes", "/nodes", "/tasks"):
+            for path in (*PATHS, *details) if width == 360 else ("/services/web", *details[:2]):
                 chromium.navigate(base + path)
+                if chromium.evaluate(f"main.scrollWidth > {width}"):
+                    overflows.append(f"{path} at {width}")
+                assert not chromium.evaluate("""!!main.querySelector('[href*="//*"]')""")
                 assert path != "/services/web" or "a" * 90 in chromium.evaluate("main.textContent")
                 forms = chromium.evaluate(
                     MEASURE_CONFIRMATIONS_JS.replace("screenWidth", str(width))
