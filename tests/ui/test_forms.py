@@ -81,7 +81,7 @@ async def check_form(
         world.restore()
         await case.replace_target()
     else:  # The change is that someone else has just submitted this form.
-        body = body.replace("index=", "index=1")
+        body = body.replace("view=", "view=1")
         if path.startswith("/services/"):
             await world.admission.finish_deploy(fresh["url"].partition("/deploys/")[2])
             await world.sample.finish_stopping_allocations()
@@ -185,7 +185,7 @@ async def test_second_tab_scales_to_its_own_number_and_double_click_acts_once(
     await admission_cluster.deploy('service "web" { image = "web:1" }')
     client, deploys = await sign_in(admission_cluster.cluster), []
     for replicas in ("2", "2", "3"):
-        form = {"replicas": replicas, "index": "9"}
+        form = {"replicas": replicas, "view": "9"}
         response = await client.post(
             "/services/web/scale", data=form, headers=same_origin_headers(client)
         )

@@ -277,7 +277,7 @@ async def test_action_button_calls_the_api_and_shows_errors(cluster: ApiTestClus
     client = await sign_in(cluster)
     response = await client.post(
         "/services/web/scale",
-        data={"replicas": "3", "index": "9"},
+        data={"replicas": "3", "view": "9"},
         headers=same_origin_headers(client),
     )
     assert re.fullmatch(r"/deploys/d-\d+", response.headers["location"])
@@ -293,7 +293,7 @@ async def test_service_action_can_be_rehearsed_without_deploying(cluster: ApiTes
         response = await client.post(
             f"/services/web/{change}",
             headers=same_origin_headers(client),
-            data={"rehearse": "1", "replicas": "7", "index": "9"},
+            data={"rehearse": "1", "replicas": "7", "view": "9"},
         )
         assert response.status_code == 200
         text = " ".join(re.sub("<[^>]+>", " ", response.text.partition('role="status"')[2]).split())
