@@ -125,12 +125,14 @@ def build_service_action_buttons(
                 command=f"mill scale {name}=",
                 submit_label="Scale",
                 number=count or 1,
+                asks_reason=True,
                 is_primary=service.is_stopped,
                 can_rehearse=True,
                 steps=(
                     *_describe_replica_size(state, service),
                     "Scaling up keeps the running replicas. Scaling down stops the newest.",
                     "The next release of the service returns to the number in its manifest.",
+                    "A stop in production without a reason sends a reminder after an hour.",
                 ),
             )
         )

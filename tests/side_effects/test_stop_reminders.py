@@ -62,6 +62,7 @@ def test_reason_or_manifest_makes_a_stop_deliberate(world: World) -> None:
         for form in world.admin.open_page("/services/worker").find_all("form")
         if form.attributes["action"].endswith("/scale")
     )
+    assert "reason" in {field.attributes.get("name") for field in form.find_all("input")}
     world.admin.submit(form, replicas="0", reason="später")
     world.settle()
     assert not world.cluster.list_versions("worker")
