@@ -126,7 +126,7 @@ class LabCluster:
 
     # -- nodes -----------------------------------------------------------------------------
 
-    def init(self, number: int = 1, *extra_args: str) -> None:
+    def init(self, number: int = 1, *extra_args: str, name: str = "") -> None:
         """Bootstrap the cluster on a machine and start its agent."""
         self.initialized.add(number)
         self.mill(
@@ -135,7 +135,7 @@ class LabCluster:
             "--data",
             str(self.data_dir(number)),
             "--name",
-            f"node-{number}",
+            name or f"node-{number}",
             "--advertise",
             self.lab.machine(number).address,
             *extra_args,

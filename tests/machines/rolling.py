@@ -93,15 +93,20 @@ class SteadyLoad:
         return results
 
 
+def replace_agent(machines: LabCluster, number: int, tree: Path) -> None:
+    """Stop a node's agent, and start that of the version in `tree`."""
+    machines.signal_agent(number, signal.SIGTERM)
+    assert machines.agents.pop(number).wait(90) == 0, machines.agent_log(number)[-3000:]
+    machines.trees[number] = tree
+    machines.start_agent(number)
+
+
 def upgrade_node(machines: LabCluster, number: int, tree: Path) -> None:
     """Upgrade a node as docs/reference/machines.md describes: stop the agent, replace mill, start
     and check.
     """
     before = machines.containers(number)
-    machines.signal_agent(number, signal.SIGTERM)
-    assert machines.agents.pop(number).wait(90) == 0, machines.agent_log(number)[-3000:]
-    machines.trees[number] = tree
-    machines.start_agent(number)
+    replace_agent(machines, number, tree)
     machines.wait_until(lambda: is_cluster_healthy(machines, number))
     after = machines.containers(number)  # a container that a deploy replaced may have exited by now
     assert after.items() <= before.items(), f"restarted on node-{number}: {before} {after}"
