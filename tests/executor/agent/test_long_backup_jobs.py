@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shutil
 import subprocess
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 
 from reconciler.executor.agent.backups import restic
@@ -75,10 +77,38 @@ async def test_cancel_ends_a_dump_but_reports_one_that_is_stored(node: BackupTes
     assert (late.snapshot, len(late.snapshots)) == (made.snapshot, 1)
 
 
+@pytest.mark.parametrize("kind", ["paused", "in use", "dump"])
+async def test_restore_asks_restic_only_for_a_size_that_was_not_recorded(
+    node: BackupTestNode, kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    volume = node.volumes / "db.1"
+    (volume / "sub").mkdir(parents=True)
+    (volume / "sub/file").write_bytes(bytes(5000))
+    (volume / "other").write_bytes(bytes(70))
+    os.link(volume / "sub/file", volume / "hard")
+    os.symlink("sub/file", volume / "soft")
+    made = await node.back_up("job", dumps=kind == "dump", pause=kind == "paused")
+    (stored,) = await restic.list_snapshots(open_repository(node))
+    older = msgspec.structs.replace(stored, tags=())
+    size_bytes = await restic.measure_restore_bytes(open_repository(node), older)
+
+    calls, wrapper = tmp_path / "calls", tmp_path / "restic"
+    wrapper.write_text(f'#!/bin/sh\necho "$@" >> {calls}\nexec {shutil.which("restic")} "$@"\n')
+    wrapper.chmod(0o755)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    sizes = {item.id: item.bytes for item in made.snapshots if item.dump}
+    found = await node.restore(
+        "find", made.snapshot, only_find=True, claimed_bytes=0, file="dump", dump_sizes=sizes
+    )
+    assert found.needed_bytes == size_bytes > 0
+    assert len(calls.read_text().splitlines()) == 1
+
+
 async def test_slow_load_shows_its_total_and_ends_on_a_cancel(node: BackupTestNode) -> None:
     node.containers.output_chunks = (os.urandom(9_000_000),)
     snapshot = (await node.run_job(make_dump_request(node, "job"))).snapshot
-    size_bytes = await restic.measure_restore_bytes(open_repository(node), snapshot)
+    (stored,) = await restic.list_snapshots(open_repository(node))
+    size_bytes = await restic.measure_restore_bytes(open_repository(node), stored)
     statuses: asyncio.Queue[str] = asyncio.Queue()
     repository = open_repository(node, on_status=statuses.put_nowait, restore_bytes=size_bytes)
     load = asyncio.create_task(

@@ -6,8 +6,10 @@ import asyncio
 import contextlib
 import os
 import shutil
-from collections.abc import AsyncIterator, Callable
+import stat
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager
+from itertools import accumulate
 from pathlib import Path
 from typing import NamedTuple
 
@@ -73,7 +75,7 @@ class FileBackup(msgspec.Struct, kw_only=True):
             )
         if not self.holders or find_file_system(self.directory).is_read_only:
             self.on_progress("copying")
-            return await self._upload(self.tags)
+            return await self._upload(await self._tag_with_size(self.directory))
         if self.pause is None:
             return await self._upload_without_pause()
         try:
@@ -97,15 +99,20 @@ class FileBackup(msgspec.Struct, kw_only=True):
             obstacle = f"this node cannot make a local copy: {error.strerror}"
         if not (is_small or self._first_pass):
             await self._upload(self.first_pass_tags, in_use=True)
+        tags = await self._tag_with_size(self.directory)
         self.on_progress(f"copying ({self._names} paused, as {obstacle})")
         async with self._pause_within_limit(
             lambda: f"the pause includes the upload, as {obstacle}; free or repair the node's disk"
         ):
-            return await self._upload(self.tags)
+            return await self._upload(tags)
 
     @property
     def _names(self) -> str:
         return ", ".join(self.holders)
+
+    async def _tag_with_size(self, directory: Path) -> tuple[str, ...]:
+        size_bytes = await asyncio.to_thread(_sum_file_sizes, directory)
+        return (*self.tags, f"{restic.SIZE_TAG_PREFIX}{size_bytes}")
 
     async def _upload(self, tags: tuple[str, ...], *, in_use: bool = False) -> restic.ResticSummary:
         return await restic.back_up_directory(
@@ -119,7 +126,8 @@ class FileBackup(msgspec.Struct, kw_only=True):
     async def _upload_without_pause(self) -> restic.ResticSummary:
         """Upload files that may vanish meanwhile. restic reports those like unreadable ones."""
         self.on_progress("copying while the volume is in use")
-        summary = await self._upload((*self.tags, restic.UNPAUSED_TAG), in_use=True)
+        tags = await self._tag_with_size(self.directory)
+        summary = await self._upload((*tags, restic.UNPAUSED_TAG), in_use=True)
         if summary.is_incomplete:
             stored = await self._list_stored_files(summary.snapshot_id)
             if error := await asyncio.to_thread(find_unreadable_file, self.directory, stored):
@@ -149,7 +157,7 @@ class FileBackup(msgspec.Struct, kw_only=True):
                 self.repository,
                 mirror_dir,
                 self.directory.name,
-                self.tags,
+                await self._tag_with_size(mirror_dir),
                 reuse=restic.ParentSnapshot(self._first_pass, mirror.placeholder_count),
             )
         finally:
@@ -214,13 +222,24 @@ def _find_database(directory: Path) -> _Database | None:
     return None
 
 
-def _is_small_directory(directory: Path) -> bool:
-    count = total = 0
+def _stat_entries(directory: Path) -> Iterator[os.stat_result]:
     for parent, directories, files in os.walk(directory):
         for name in (*directories, *files):
-            count += 1
             with contextlib.suppress(OSError):
-                total += os.lstat(Path(parent, name)).st_size
-            if total > SMALL_VOLUME_BYTES or count > SMALL_VOLUME_FILES:
-                return False
-    return True
+                yield os.lstat(f"{parent}/{name}")
+
+
+def _is_small_directory(directory: Path) -> bool:
+    totals = enumerate(accumulate(entry.st_size for entry in _stat_entries(directory)), 1)
+    return all(n <= SMALL_VOLUME_FILES and total <= SMALL_VOLUME_BYTES for n, total in totals)
+
+
+def _sum_file_sizes(directory: Path) -> int:
+    """Return the size of the regular files below a directory, counting hard links once."""
+    total, linked_sizes = 0, {}
+    for entry in _stat_entries(directory):
+        if stat.S_ISREG(entry.st_mode) and entry.st_nlink > 1:
+            linked_sizes[entry.st_ino] = entry.st_size
+        elif stat.S_ISREG(entry.st_mode):
+            total += entry.st_size
+    return total + sum(linked_sizes.values())

@@ -822,7 +822,7 @@ class VolumeRestorer:
         """
         if request.claimed_bytes is None:
             return 0
-        size_bytes = await restic.measure_restore_bytes(repository, snapshot.id)
+        size_bytes = await _find_size_bytes(request, repository, snapshot)
         if DUMP_TAG in snapshot.tags and not request.file:
             # Only the load shows the size. The dump may be much smaller, or much larger.
             used_bytes = await measure_disk_usage(self._volumes_dir / request.like)
@@ -851,7 +851,7 @@ class VolumeRestorer:
         staged_dir.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         is_dump = DUMP_TAG in snapshot.tags
         restore = partial(self._restore_dump, origin) if is_dump else self._restore_files
-        size_bytes = await restic.measure_restore_bytes(repository, snapshot.id)
+        size_bytes = await _find_size_bytes(request, repository, snapshot)
         repository = dataclasses.replace(repository, restore_bytes=size_bytes)
         # A loaded database may be much smaller than its dump.
         min_bytes = size_bytes if request.file or not is_dump else 0
@@ -903,6 +903,15 @@ class VolumeRestorer:
             await restic.restore_stream(repository, snapshot.id, consume)
 
         return await self._loader.load_dump(request, produce, staged_dir, on_progress, origin)
+
+
+async def _find_size_bytes(
+    request: VolumeRestoreRequest,
+    repository: restic.ResticRepository,
+    snapshot: restic.ResticSnapshot,
+) -> int:
+    size_bytes = request.dump_sizes.get(snapshot.short_id)
+    return size_bytes or await restic.measure_restore_bytes(repository, snapshot)
 
 
 async def _remove_tree(directory: Path) -> None:

@@ -46,6 +46,8 @@ COMMAND_TIMEOUT_S = 24 * 3600.0
 """The timeout for one transfer, which allows for a terabyte at 12 MB/s."""
 CHUNK_BYTES = 1 << 20
 ORDER_TAG_PREFIX = "order="
+SIZE_TAG_PREFIX = "bytes="
+"""The size of a snapshot's files. Asking restic for it costs a start, with a key derivation."""
 _DUMP_PATH = "/dump"
 """The only file in the snapshot of a stream."""
 MAX_STDERR_LINE_CHARS = 600
@@ -276,9 +278,11 @@ async def forget_snapshot(repository: ResticRepository, snapshot: str) -> None:
     await _run_checked(repository, "forget", snapshot)
 
 
-async def measure_restore_bytes(repository: ResticRepository, snapshot: str) -> int:
+async def measure_restore_bytes(repository: ResticRepository, snapshot: ResticSnapshot) -> int:
     """Return the size of a snapshot's files, counting hard links once, or 0 if it is unreadable."""
-    code, stdout, _ = await _run_restic(repository, ("stats", "--json", snapshot))
+    if (size_bytes := _read_number_tag(snapshot, SIZE_TAG_PREFIX)) is not None:
+        return size_bytes
+    code, stdout, _ = await _run_restic(repository, ("stats", "--json", snapshot.id))
     size = re.search(rb'"total_size":(\d+)', stdout)
     return int(size[1]) if size and not code else 0
 
@@ -405,12 +409,12 @@ def order_tags(snapshots: Sequence[ResticSnapshot], now_ms: int) -> tuple[str, .
 
 
 def _read_order_ms(snapshot: ResticSnapshot) -> int:
-    numbers = (
-        tag.removeprefix(ORDER_TAG_PREFIX)
-        for tag in snapshot.tags
-        if tag.startswith(ORDER_TAG_PREFIX)
-    )
-    return next((int(number) for number in numbers if number.isdecimal()), snapshot.started_at_ms)
+    return _read_number_tag(snapshot, ORDER_TAG_PREFIX) or snapshot.started_at_ms
+
+
+def _read_number_tag(snapshot: ResticSnapshot, prefix: str) -> int | None:
+    values = (tag.removeprefix(prefix) for tag in snapshot.tags if tag.startswith(prefix))
+    return next((int(value) for value in values if value.isdecimal()), None)
 
 
 async def remove_stale_locks(repository: ResticRepository) -> None:
