@@ -20,6 +20,13 @@ STOPPED = Figure(
     is_headline=True,
     short_name="from push to live, 2,000 files",
 )
+EQUAL = Figure(
+    "that push with equal settings, so that both sides switch at their first passing health check",
+    "s",
+    (Baseline("Kamal", max_ratio=0.5),),
+    is_headline=True,
+    short_name="that push, switching as early as Kamal",
+)
 RUNNING = Figure(
     "from the command until an app of 2,000 files serves, with BuildKit running",
     "s",
@@ -28,7 +35,7 @@ RUNNING = Figure(
 ROLLBACK = Figure(
     "from the command for a rollback until the previous version serves",
     "s",
-    (Baseline("Kamal"),),
+    (Baseline("Kamal", max_ratio=0.45),),
     is_headline=True,
     short_name="a rollback",
 )
@@ -63,13 +70,19 @@ def main() -> None:
         mill.deploy("warm")
         kamal.deploy("warm")
 
-        def deploy_after_pause(version: str) -> Release:
+        def deploy_after_pause(version: str, settings: str = "") -> Release:
             site.make_node_idle()
-            return mill.deploy(version)
+            return mill.deploy(version, settings=settings)
 
         for number in rounds(at_least=ROUNDS):
             first = f"a{number}"
             second = f"b{number}"
+            third = f"c{number}"
+            equal = run_in_turns(
+                number,
+                partial(deploy_after_pause, third, 'bake = "1ms"'),
+                partial(kamal.deploy, third),
+            )
             stopped = run_in_turns(
                 number, partial(deploy_after_pause, first), partial(kamal.deploy, first)
             )
@@ -83,10 +96,11 @@ def main() -> None:
                 partial(kamal_failing.deploy, first, is_broken=True),
             )
             STOPPED.record(*(release.live_s for release in stopped))
+            EQUAL.record(*(release.live_s for release in equal))
             ROLLBACK.record(*(release.live_s for release in rollback))
             RUNNING.record(*(release.live_s for release in running))
             FAILURE.record(*(release.returned_s for release in failure))
-            on_mill, on_kamal = zip(stopped, running, rollback, failure, strict=True)
+            on_mill, on_kamal = zip(equal, stopped, running, rollback, failure, strict=True)
             record_requests(FAILED_ON_MILL, *on_mill)
             record_requests(FAILED_ON_KAMAL, *on_kamal)
 

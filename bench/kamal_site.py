@@ -53,6 +53,7 @@ service "{name}" {{
   port = 3000; cpu = 0.1; memory = "64M"
   health {{ path = "/health"; interval = "1s"{deadline} }}
   route "{name}.example.com" {{ }}
+  {settings}
 }}
 """
 # The builder's settings save Kamal a builder container and a second clone.
@@ -362,9 +363,10 @@ class MillApp(App):
     def _command(self, *words: str) -> list[str]:
         return self.site.mill_client_command(*words, at=self.directory)
 
-    def deploy(self, version: str, *, is_broken: bool = False) -> Release:
+    def deploy(self, version: str, *, is_broken: bool = False, settings: str = "") -> Release:
         deadline = f'; deadline = "{FAILURE_DEADLINE_S}s"' if is_broken else ""
-        (self.directory / "app.mill").write_text(MANIFEST.format(name=self.name, deadline=deadline))
+        manifest = MANIFEST.format(name=self.name, deadline=deadline, settings=settings)
+        (self.directory / "app.mill").write_text(manifest)
         self.commit(version, is_broken=is_broken)
         push = self._command("git", "push", "mill", "main")
         return self.measure(push, self.good_commits[-1][0], may_fail=is_broken)

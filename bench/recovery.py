@@ -1,13 +1,14 @@
 """Time the rebuild of a lost cluster with a 500 MB volume.
 
-The time is that of `mill restore --from` on a new, empty node. The baseline is `restic restore` of
-the same backup, plus the first `mill deploy` of the same services on another new node. The store is
-a directory.
+The clock runs from `mill restore --from` on a new, empty node until both services serve. The
+baseline is `restic restore` of the same backup and a sync to disk, plus the first `mill deploy` of
+the same services on another new node, until they serve. The store is a directory.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import hashlib
 import os
 import shutil
@@ -15,7 +16,10 @@ import subprocess
 import sys
 import tempfile
 import time
+from http import HTTPStatus
 from pathlib import Path
+
+import aiohttp
 
 from bench.figures import Baseline, Figure, rounds, run_benchmark
 from reconciler.api.calls.backups import SetBackupStore, ShowBackupStore
@@ -32,12 +36,15 @@ REBUILD = Figure(
     short_name="rebuilding a cluster, 500 MB",
 )
 FILES, FILE_BYTES = 500, 1_000_000
+HOSTS = ("files.example.com", "web.example.com")
+POLL_INTERVAL_S = 0.02
 PASSWORD = "the password of the store"
 MANIFEST = """
 service "files" {
   image = "REG/api:v1"; port = 3000; memory = "64M"
   health { path = "/health" }
   volume "files" { path = "/data"; size = "1G" }
+  route "files.example.com" { }
 }
 service "web" {
   image = "REG/web:v1"; port = 3000; memory = "64M"; replicas = 2
@@ -64,6 +71,28 @@ async def time_mill(cluster: EndToEndCluster, *args: str | Path) -> float:
         MILL_ADDRESS=cluster.dev.api_url("node-1"),
         MILL_TOKEN=cluster.bootstrap.token,
     )
+
+
+async def time_until_served(cluster: EndToEndCluster, *args: str | Path) -> float:
+    """Run a command to its end, and return the seconds until every host had served."""
+
+    async def wait_for_hosts() -> float:
+        async with aiohttp.ClientSession(f"http://127.0.0.1:{cluster.http_port()}") as session:
+            for host in HOSTS:
+                while not await is_served(session, host):
+                    await asyncio.sleep(POLL_INTERVAL_S)
+        return time.monotonic() - started_at
+
+    started_at = time.monotonic()
+    elapsed_s, _ = await asyncio.gather(wait_for_hosts(), time_mill(cluster, *args))
+    return elapsed_s
+
+
+async def is_served(session: aiohttp.ClientSession, host: str) -> bool:
+    with contextlib.suppress(aiohttp.ClientError):
+        async with session.get("/health", headers={"Host": host}) as response:
+            return response.status == HTTPStatus.OK
+    return False
 
 
 def find_volume_directory(cluster: EndToEndCluster) -> Path:
@@ -101,16 +130,17 @@ async def create_backups(directory: Path, registry: str) -> str:
 
 
 async def time_baseline(directory: Path, registry: str) -> tuple[float, float]:
-    """Return the seconds of `restic restore`, and of a first deploy."""
+    """Return the seconds of `restic restore` with a sync, and of a first deploy."""
     repository, target = directory / "store/volumes/files", directory / "by-hand"
     restic_s = time_command(
         ["restic", "-r", repository, "restore", "latest", "--tag", "mill", "--target", target],
         RESTIC_PASSWORD=PASSWORD,
         RESTIC_CACHE_DIR=str(target / "cache"),
     )
+    restic_s += time_command(["sync", "--file-system", target])
     shutil.rmtree(target)
     async with run_cluster(directory / "fresh", registry, 1) as cluster:
-        return restic_s, await time_mill(cluster, "deploy", "-f", directory / "app.mill")
+        return restic_s, await time_until_served(cluster, "deploy", "-f", directory / "app.mill")
 
 
 async def time_rebuild(directory: Path, registry: str, volume_hash: str) -> float:
@@ -119,7 +149,8 @@ async def time_rebuild(directory: Path, registry: str, volume_hash: str) -> floa
     original = set(snapshots.iterdir())
     async with run_cluster(directory / "rebuilt", registry, 1) as cluster:
         password = ("--password-file", directory / "password.txt")
-        elapsed_s = await time_mill(cluster, "restore", "--from", directory / "store", *password)
+        command = ("restore", "--from", directory / "store", *password)
+        elapsed_s = await time_until_served(cluster, *command)
         assert hash_files(find_volume_directory(cluster)) == volume_hash
     for path in set(snapshots.iterdir()) - original:
         path.unlink()

@@ -20,7 +20,7 @@ from reconciler.version import VERSION
 ROOT = Path(__file__).resolve().parents[1]
 START_MARKER = "<!-- `make bench` writes from here -->"
 END_MARKER = "<!-- to here -->"
-README_ROWS = 8
+README_ROWS = 9
 _GENERATED_RE = re.compile(f"{re.escape(START_MARKER)}.*?{re.escape(END_MARKER)}", re.DOTALL)
 
 

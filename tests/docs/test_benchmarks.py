@@ -62,10 +62,10 @@ def test_readme_repeats_figures_of_the_benchmark_page():
         assert len(row["what"]) <= 40
 
 
-def test_benchmarks_import_and_have_fourteen_headlines_without_mills_own_terms():
+def test_benchmarks_import_and_have_fifteen_headlines_without_mills_own_terms():
     # In another process, because a benchmark may change the product's constants.
     output = subprocess.check_output([sys.executable, "-c", LIST_HEADLINES], cwd=ROOT, text=True)
-    assert len(set(output.splitlines())) == 14
+    assert len(set(output.splitlines())) == 15
     assert not re.findall(r"\b(?:bake|watch|alloc\w*|edge|ledger|source)\b", output)
 
 
