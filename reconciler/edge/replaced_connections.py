@@ -107,7 +107,9 @@ class ReplacedConnectionCloser:
         would be killed: after one `stop_timeout` to drain, and another to exit. Long requests
         delay that.
         """
-        drain_s = max(spec.drain_timeout_ms for spec in list_stop_specs(state, alloc)) / 1000
+        specs = list_stop_specs(state, alloc)
+        drain_s = max(spec.drain_timeout_ms for spec in specs) / 1000
+        has_http2_route = any(route.protocol != "http" for spec in specs for route in spec.routes)
         stop_timeout_s = get_stop_timeout_ms(state, alloc) / 1000
         await completes_within(MAX_ENVOY_WAIT_S, self.envoy_is_current.wait())
         await asyncio.sleep(drain_s + GRACE_PERIOD_S)
@@ -120,7 +122,10 @@ class ReplacedConnectionCloser:
                 must_close_all = False
                 await self._abort(alloc, lambda _: True)
             else:
-                await self._abort(alloc, partial(_has_answered_call, within_s=overdue_s))
+                callers = None
+                if is_finishing and has_http2_route:
+                    callers = {item.address for item in self._state.containers_with_addresses()}
+                await self._abort(alloc, partial(_has_answered_call, overdue_s, callers))
             await asyncio.sleep(min(MIN_POLL_INTERVAL_S + overdue_s / 10, MAX_POLL_INTERVAL_S))
 
     async def _abort(self, alloc: Allocation, selects: Callable[[TcpConnection], bool]) -> None:
@@ -135,10 +140,17 @@ class ReplacedConnectionCloser:
                 log.info("connections_ended", alloc=alloc.id, count=count)
 
 
-def _has_answered_call(connection: TcpConnection, within_s: float) -> bool:
-    """Return True if a server's connection has recently got a request, and has responded."""
+def _has_answered_call(
+    within_s: float, callers: set[str] | None, connection: TcpConnection
+) -> bool:
+    """Return True if a server's connection has recently got a request, and has responded.
+
+    An HTTP/2 server also responds to each part of an upload. `callers` then leaves out the
+    ingress, which starts no new request on this container.
+    """
     return (
-        connection.sent_ago_s <= connection.received_ago_s <= within_s
+        (callers is None or connection.peer[0] in callers)
+        and connection.sent_ago_s <= connection.received_ago_s <= within_s
         and connection.idle_s >= MIN_PAUSE_S
     )
 

@@ -9,8 +9,9 @@ from envoy.extensions.upstreams.http.v3.http_protocol_options_pb2 import HttpPro
 from structlog.testing import capture_logs
 
 from reconciler.edge.envoy.upstreams import build_http_cluster
-from reconciler.edge.replaced_connections import ReplacedConnectionCloser
+from reconciler.edge.replaced_connections import ReplacedConnectionCloser, _has_answered_call
 from reconciler.net.netns import NodeNetworkLayout
+from reconciler.net.tcp_sockets import TcpConnection
 from tests.executor.virtual_time import enable_virtual_time
 from tests.plan.watched_release import ALLOCS, WEB, edit_release
 
@@ -52,3 +53,12 @@ async def test_resets_wait_for_a_slow_envoy_but_not_forever(switch_s, reset_s):
         assert attempts
     switch.cancel()
     task.cancel()
+
+
+@pytest.mark.parametrize(
+    ("peer", "callers", "is_closed"),
+    [("10.0.1.1", None, True), ("10.0.1.1", {"10.0.1.7"}, False), ("10.0.1.7", {"10.0.1.7"}, True)],
+)
+def test_acknowledged_upload_from_the_ingress_is_no_finished_call(peer, callers, is_closed):
+    connection = TcpConnection(("10.0.1.9", 80), (peer, 4000), 0.5, 0.5, False, 0, b"")
+    assert _has_answered_call(5, callers, connection) is is_closed
