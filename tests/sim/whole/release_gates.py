@@ -209,7 +209,8 @@ class GateScenario:
             verdict = prod.gate_progress.verdict
             states = verdict.states if verdict and verdict.commit == head.sha else ()
             closed = [item.gate for item in states if not item.is_open]
-            if "after" in closed and not self.forge.watch_ms:
+            watched = self.state.deploys_in_post_deploy_watch()
+            if any(d.has_default_watch and d.origin.source == "staging" for d in watched):
                 self._act("skip_minute")
             if is_held and closed == [last_gate]:
                 is_held, head.check = False, "passed"
