@@ -1505,7 +1505,7 @@ reference/rollbacks.md:
     watch interrupted, watch passed, watch status
   roll-back-on-http-errors: >-
     watch_errors, error rate rollback, rollback on 500, 5xx after deploy
-  stop-the-old-version-during-the-watch: >-
+  keep-the-old-version-running-during-the-watch: >-
     standby, old container still running, two versions running, old container takes jobs, previous version keeps
     processing jobs after a deploy
   if-the-old-image-does-not-start: >-
