@@ -71,6 +71,8 @@ async def test_backup_that_does_not_fit_leaves_the_stores_disk_free(
         node.location = str(disk)
         if not is_first:
             assert (await node.back_up("monday", **NIGHTLY)).error == ""
+            # What restic leaves if it is killed while it writes a pack.
+            (disk / "volumes/db/data/ab" / f"{'ab' * 32}-tmp-1").write_bytes(bytes(7 * MB))
         (disk / "other").write_bytes(bytes(170 * MB))
         (volume / "large").write_bytes(os.urandom(60 * MB))
         report = await node.back_up("tuesday", **NIGHTLY)

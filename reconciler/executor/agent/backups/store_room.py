@@ -58,4 +58,11 @@ async def back_up_within_room(
         await asyncio.gather(task, return_exceptions=True)
     with contextlib.suppress(restic.BackupStoreError):  # the next prune removes the rest
         await restic.remove_unused_data(repository)
+        await asyncio.to_thread(_remove_partial_packs, directory)
     raise restic.StoreFullError(f"{_NO_ROOM}: {shortage}", hint=_HINT)
+
+
+def _remove_partial_packs(directory: Path) -> None:
+    """Delete the files that restic was writing when it was killed. No prune removes them."""
+    for path in directory.glob("data/*/*-tmp-*"):
+        path.unlink(missing_ok=True)
