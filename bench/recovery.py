@@ -16,10 +16,9 @@ import subprocess
 import sys
 import tempfile
 import time
-from http import HTTPStatus
 from pathlib import Path
 
-import aiohttp
+import httpx
 
 from bench.figures import Baseline, Figure, rounds, run_benchmark
 from reconciler.api.calls.backups import SetBackupStore, ShowBackupStore
@@ -77,7 +76,8 @@ async def time_until_served(cluster: EndToEndCluster, *args: str | Path) -> floa
     """Run a command to its end, and return the seconds until every host had served."""
 
     async def wait_for_hosts() -> float:
-        async with aiohttp.ClientSession(f"http://127.0.0.1:{cluster.http_port()}") as session:
+        url = f"http://127.0.0.1:{cluster.http_port()}"
+        async with httpx.AsyncClient(base_url=url, trust_env=False) as session:
             for host in HOSTS:
                 while not await is_served(session, host):
                     await asyncio.sleep(POLL_INTERVAL_S)
@@ -88,10 +88,9 @@ async def time_until_served(cluster: EndToEndCluster, *args: str | Path) -> floa
     return elapsed_s
 
 
-async def is_served(session: aiohttp.ClientSession, host: str) -> bool:
-    with contextlib.suppress(aiohttp.ClientError):
-        async with session.get("/health", headers={"Host": host}) as response:
-            return response.status == HTTPStatus.OK
+async def is_served(session: httpx.AsyncClient, host: str) -> bool:
+    with contextlib.suppress(httpx.HTTPError):
+        return (await session.get("/health", headers={"Host": host})).is_success
     return False
 
 

@@ -102,7 +102,7 @@ def test_unhealthy_version_is_rolled_back_while_the_old_one_serves(site: Site) -
     release(site, stack("v2"), "v2")
 
 
-@covers("it crashes during its `watch`, or exceeds `watch_errors`")
+@covers("it keeps crashing or fails most requests in its first minute, or during its own `watch`")
 def test_version_that_fails_during_its_watch_is_switched_back(site: Site) -> None:
     watch = 'watch = "2m"; watch_errors = 5\n'
     release(site, web_service("v1", watch), "v1")
