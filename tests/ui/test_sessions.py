@@ -238,3 +238,15 @@ async def test_pasted_line_logs_in_and_is_audited_and_revoking_warns(
             assert f"{laptop['id']} of laptop, created by ada, is still valid" in revoke(token)
 
     await asyncio.to_thread(browse)
+
+
+@pytest.mark.slow
+@pytest.mark.browser
+async def test_long_address_fits_the_screen_and_a_revocation_shows_each_name(
+    cluster: ApiTestCluster, tab: BrowserTab
+) -> None:
+    admin = await create_token(cluster, f"{'a' * 40}@example.com")
+    await create_token(cluster, "bob")
+    await cluster.client().post("/v1/revocation", params={"user": ["bob", "b@x.test"]})
+    await asyncio.to_thread(tab.navigate, f"{cluster.nodes[1].url}/audit")
+    assert "bob, b@x.test" in await asyncio.to_thread(log_in, tab, admin["token"])
