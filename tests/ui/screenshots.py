@@ -6,7 +6,6 @@ import asyncio
 from pathlib import Path
 
 from reconciler.executor.leader.admission.manifest_parser_pool import ParserPool
-from reconciler.versioned_structs import FORMAT
 from tests.api.admission_cluster import running_admission_cluster
 from tests.api.cluster import ApiTestCluster
 from tests.ui.browser import launch_browser
@@ -16,8 +15,7 @@ from tests.ui.sample_pipeline import SamplePipeline
 DOCS_DIR = Path(__file__).parents[2] / "docs/img"
 
 
-async def take_pipeline_screenshot() -> None:
-    pool = ParserPool()
+async def take_pipeline_screenshot(pool: ParserPool) -> None:
     async with running_admission_cluster(pool) as admission:
         node, sample = admission.cluster.nodes[0], SamplePipeline(admission)
         await sample.populate()
@@ -39,13 +37,9 @@ async def take_pipeline_screenshot() -> None:
                 page.save_screenshot(DOCS_DIR / "pipeline.png")
 
         await asyncio.to_thread(take_screenshot)
-    await pool.close()
 
 
-async def main() -> None:
-    await take_pipeline_screenshot()
-    cluster = ApiTestCluster(format=FORMAT)
-    await cluster.start(1)
+async def take_failed_deploy_screenshots(cluster: ApiTestCluster) -> None:
     sample = SampleCluster(cluster)
     await sample.populate()
     deploy = await sample.deploy(
@@ -72,7 +66,15 @@ async def main() -> None:
             page.save_screenshot(DOCS_DIR / "service.png")
 
     await asyncio.to_thread(take_screenshots)
-    await cluster.stop()
+
+
+async def main() -> None:
+    pool = ParserPool()
+    await take_pipeline_screenshot(pool)
+    # The service's page plans a rollback, which needs the real admission.
+    async with running_admission_cluster(pool) as admission:
+        await take_failed_deploy_screenshots(admission.cluster)
+    await pool.close()
 
 
 if __name__ == "__main__":
