@@ -8,11 +8,11 @@ import os
 import shutil
 import subprocess
 import tempfile
-import time
 import urllib.request
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from time import monotonic  # A simulated cluster replaces `time.monotonic`.
 from typing import Any
 
 from websockets.sync.client import ClientConnection, connect
@@ -75,9 +75,9 @@ class BrowserTab:
     def wait_until(self, condition: str) -> None:
         """Wait until a JavaScript expression is true, even across navigations."""
         probe_script = f"new Promise(told => setTimeout(() => told(!!({condition})), 20))"
-        deadline, is_true = time.monotonic() + BROWSER_TIMEOUT_S, False
+        deadline, is_true = monotonic() + BROWSER_TIMEOUT_S, False
         while not is_true:
-            if time.monotonic() > deadline:
+            if monotonic() > deadline:
                 raise TimeoutError(condition)
             with suppress(TimeoutError):
                 is_true = self.call(
@@ -99,6 +99,8 @@ class BrowserTab:
             height=height,
             deviceScaleFactor=1,
             mobile=width < 600,
+            screenWidth=width,
+            screenHeight=height,
         )
         self.call(
             "Emulation.setEmulatedMedia",
