@@ -156,7 +156,7 @@ async def test_sync_and_remove_are_passed_to_the_source_controller(
     sources = cluster.nodes[0].sources
     assert sources.synced == [
         ("shop", SyncOptions()),
-        ("shop", SyncOptions(forced=True, allow_empty=True)),
+        ("shop", SyncOptions(forced=True, allow_empty=True, by="t-admin")),
     ]
     assert (await api.delete("/v1/sources/shop?prune=true")).json()["name"] == "shop"
     assert sources.removed == [("shop", True)]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TypedDict, final
 
 import click
 
@@ -11,6 +11,19 @@ from reconciler.cli.options import MillCommand, pass_settings
 from reconciler.cli.output import print_notice, print_result
 from reconciler.cli.settings import CliSettings
 from reconciler.errors import NotFound
+
+
+@final
+class SectionText(TypedDict):
+    path: str
+    title: str
+    text: str
+
+
+@final
+class SearchResults(TypedDict):
+    sections: list[dict[str, str]]
+    unknown_words: list[str]
 
 
 @click.command("docs", cls=MillCommand)
@@ -45,7 +58,7 @@ def show_manual(settings: CliSettings, words: tuple[str, ...]) -> None:
     print_notice(settings, "To read one, run: mill docs PATH", err=True)
 
 
-def look_up_in_manual(query: str) -> dict[str, Any]:
+def look_up_in_manual(query: str) -> SectionText | SearchResults:
     """Return the section that a path names, with its `text`. For a search, return the `sections`
     that match and the `unknown_words`; an empty query matches every page.
 
