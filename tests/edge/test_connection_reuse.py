@@ -10,6 +10,7 @@ from structlog.testing import capture_logs
 
 from reconciler.edge.envoy.upstreams import build_http_cluster
 from reconciler.edge.replaced_connections import ReplacedConnectionCloser, _has_answered_call
+from reconciler.edge.routing_table import services_whose_requests_wait_for_a_backend
 from reconciler.net.netns import NodeNetworkLayout
 from reconciler.net.tcp_sockets import TcpConnection
 from tests.executor.virtual_time import enable_virtual_time
@@ -62,3 +63,9 @@ async def test_resets_wait_for_a_slow_envoy_but_not_forever(switch_s, reset_s):
 def test_acknowledged_upload_from_the_ingress_is_no_finished_call(peer, callers, is_closed):
     connection = TcpConnection(("10.0.1.9", 80), (peer, 4000), 0.5, 0.5, False, 0, b"")
     assert _has_answered_call(5, callers, connection) is is_closed
+
+
+@pytest.mark.parametrize(("failures", "held"), [(0, set()), (1, {"web"})])
+def test_default_watch_holds_requests_from_the_first_crash(failures, held):
+    state = edit_release({"web.change.default_watch_ms": 60_000, "web.failures": failures})
+    assert services_whose_requests_wait_for_a_backend(state) == held
