@@ -107,7 +107,8 @@ class SpecWriter:
             body[:0] = [
                 "# TODO: The source code is not exported. Copy it to the directory "
                 f"{quote_string(spec.context)},",
-                "# which is relative to this file, or change `context`.",
+                "# which is relative to this file. If another service has other code there, "
+                "change `context`.",
             ]
         for name, block in schema.blocks.items():
             body += self._format_nested_blocks(name, block, getattr(spec, block.spec_field))
