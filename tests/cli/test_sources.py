@@ -51,7 +51,9 @@ async def test_source_is_added_shown_synced_and_removed(
     ]
     assert (await mill.run_async("git", "list", "-q")).lines == ["app"]
     await mill.run_async("git", "sync", "app", "--retry", "--allow-empty")
-    assert cluster.nodes[0].sources.synced == [("app", SyncOptions(forced=True, allow_empty=True))]
+    assert cluster.nodes[0].sources.synced == [
+        ("app", SyncOptions(forced=True, allow_empty=True, by="t-admin"))
+    ]
     assert (await mill.run_async("git", "suspend", "app")).lines == [
         "  app: suspended; resume it with: mill git resume app"
     ]

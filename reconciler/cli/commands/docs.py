@@ -15,6 +15,8 @@ from reconciler.errors import NotFound
 
 @final
 class SectionText(TypedDict):
+    """The section that a path names."""
+
     path: str
     title: str
     text: str
@@ -22,6 +24,8 @@ class SectionText(TypedDict):
 
 @final
 class SearchResults(TypedDict):
+    """The paths and titles of the matches, and the words that no section has."""
+
     sections: list[dict[str, str]]
     unknown_words: list[str]
 
@@ -59,8 +63,7 @@ def show_manual(settings: CliSettings, words: tuple[str, ...]) -> None:
 
 
 def look_up_in_manual(query: str) -> SectionText | SearchResults:
-    """Return the section that a path names, with its `text`. For a search, return the `sections`
-    that match and the `unknown_words`; an empty query matches every page.
+    """Return the section that a path names, or search. An empty query matches every page.
 
     Raises NotFound if nothing matches.
     """
