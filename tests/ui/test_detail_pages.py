@@ -251,7 +251,10 @@ async def test_only_an_admin_lists_and_revokes_tokens(sample: SampleCluster) -> 
     assert token["token"] not in page
     await admin.post(revoke, data={"typed": "something else"})
     assert token["id"] in sample.ledger.state.tokens
-    assert (await admin.post(revoke, data=confirmed)).headers["location"] == "/settings/tokens"
+    page = (await admin.post(revoke, data=confirmed)).text
+    assert "Token revoked" in page
+    assert "mill audit --user" in page
+    assert XSS_PAYLOAD not in page
     assert token["id"] not in sample.ledger.state.tokens
 
 
