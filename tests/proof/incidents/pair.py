@@ -16,6 +16,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from reconciler.edge.envoy.path_matching import HEALTH_PATH
 from tests.images.system_packages import find_installed_postgres
 from tests.machines.cluster import LabCluster
 from tests.machines.lab import OUTSIDE_ADDRESS
@@ -30,6 +31,8 @@ MANY_THREADS = 100
 """Hung requests do not use these up, as on an asynchronous server."""
 WORK_S = 3.0
 TIMEOUT_S = 400
+VISITOR_ADDRESSES = [f"198.51.100.{number}" for number in range(11, 18)]
+"""A watch needs errors at five addresses. Seven share no factor with the paths and the nodes."""
 
 
 @dataclass
@@ -53,7 +56,7 @@ class Pair:
         self._service_port = allocate_port()
         self._service: asyncio.Server | None = None
         self._settings = {"work_s": WORK_S, "bug": "", "service": None, "database": None}
-        self._sources = itertools.cycle([OUTSIDE_ADDRESS, f"{self.machines.lab.subnet}.254"])
+        self._sources = itertools.cycle(VISITOR_ADDRESSES)
         self._ingresses = itertools.cycle(machine.address for machine in self.machines.lab.machines)
 
     @property
@@ -171,8 +174,19 @@ class Pair:
         await self._run(*psql, "-d", database or self.name, "-c", statement)
 
     async def list_allocs(self) -> list[dict]:
-        row = await asyncio.to_thread(self.machines.get_json, 1, f"services/{self.name}")
+        via = min(self.machines.agents)
+        row = await asyncio.to_thread(self.machines.get_json, via, f"services/{self.name}")
         return row["allocations"]
+
+    @contextlib.asynccontextmanager
+    async def stop_agent(self, number: int):
+        agent = self.machines.agents.pop(number)
+        self.machines.signal_agent(number, signal.SIGTERM)
+        try:
+            yield
+        finally:
+            assert agent.poll() == 0
+            self.machines.start_agent(number)
 
     @contextlib.asynccontextmanager
     async def break_replicas(self, count: int, fault: str):
@@ -222,12 +236,15 @@ class Pair:
             self.request(paths[number % len(paths)], connection)
             await asyncio.sleep(started_s + (number + 1) / rate - time.monotonic())
 
-    async def read_start_time_s(self) -> float:
-        """Return how long the last start took, by the app's own log. Only Spring states that."""
-        if self.app != "spring":
-            return 0
-        log = await self.mill("logs", self.name, "--since=1h", "--grep=process running for")
-        return float(re.findall(r"process running for ([\d.]+)", log)[-1])
+    async def list_failing_ingresses(self) -> list[int]:
+        """Return the machines that a load balancer would drop."""
+        return [
+            machine.number
+            for machine in self.machines.lab.machines
+            if not (
+                await visit(Address(machine.address, 80, "any"), HEALTH_PATH, OUTSIDE_ADDRESS)
+            ).is_right
+        ]
 
     async def record_restarts(self) -> None:
         """Note when mill restarts a replica by itself, until cancelled."""

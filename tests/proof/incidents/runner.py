@@ -14,7 +14,7 @@ from reconciler.net.netns import run_in_namespace
 from tests.images.build import push_image
 from tests.images.registry import local_registry
 from tests.machines.cluster import LabCluster, lab_cluster
-from tests.proof.incidents.pair import APPS_DIR, Pair
+from tests.proof.incidents.pair import APPS_DIR, VISITOR_ADDRESSES, Pair
 from tests.proof.incidents.table import (
     Incident,
     compute_latencies_s,
@@ -62,6 +62,8 @@ def run_incidents(
         machines.mill(1, "label", "node-1", "builder")  # each builder would copy the base images
         if any(incident.needs == "database" for incident in incidents.values()):
             stack.enter_context(run_postgres(machines))
+        for address in VISITOR_ADDRESSES:
+            machines.lab.run(0, ["ip", "address", "add", address, "dev", "lo"]).check_returncode()
         outside = Path(machines.lab.machine(0).netns)
         return run_in_namespace(outside, lambda: asyncio.run(_run_all(machines, incidents, report)))
 
@@ -89,7 +91,8 @@ async def _run_all(
         report(result)
         return result
 
-    return await asyncio.gather(*(run(name, incident) for name, incident in incidents.items()))
+    results = await asyncio.gather(*(run(*row) for row in incidents.items() if not row[1].is_alone))
+    return results + [await run(*row) for row in incidents.items() if row[1].is_alone]
 
 
 async def _observe(pair: Pair, incident: Incident) -> Result:
@@ -106,7 +109,5 @@ async def _observe(pair: Pair, incident: Incident) -> Result:
         f"mean {mill_s:.1f} s and {plain_s:.1f} s; "
         f"slow {count_slow(mill)} and {count_slow(plain)}; {len(pair.restarts_s)} restarts"
     )
-    violation = find_violation(
-        incident, visits, pair.restarts_s, await pair.read_start_time_s(), pair.pushes[-1]
-    )
+    violation = find_violation(incident, visits, pair.restarts_s, pair.pushes[-1])
     return Result(pair.name, violation, summary)

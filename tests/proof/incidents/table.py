@@ -17,8 +17,6 @@ DRAIN_S = 70
 """The queue of a peak of 90 s lasts this much longer."""
 RESTART_S = 40
 """A restart may fail the requests that were waiting, and those of this time after it."""
-AFTER_START_S = 10
-"""If the app itself needs longer to start, requests may fail until this long after that."""
 MAX_EXCUSED_SHARE = 1 / 3
 """A replica restarts at most every five minutes, which excuses about a quarter of the requests."""
 MAX_LATENCY_FACTOR = 1.5
@@ -34,13 +32,12 @@ class Incident(NamedTuple):
 
     `floor` is the least share of right responses on mill, a little below the published one.
     `needs`: the home page, which is also the health path, needs a `service` or a `database`.
-    `release` is what must become of the script's release. In a `limit`, mill is known to be worse.
+    `release` is what must become of the script's release. `is_unseen`: no visitor need notice the
+    fault, so the script checks that mill did. `is_alone`: the fault would also hit other rows.
     """
 
     script: Script
-    promise: Literal[
-        "no worse", "no worse between restarts", "better", "fewer slow responses", "limit"
-    ]
+    promise: Literal["no worse", "no worse between restarts", "better", "fewer slow responses"]
     floor: float
     replicas: int = 1
     needs: str = ""
@@ -48,6 +45,8 @@ class Incident(NamedTuple):
     tolerance: float = TOLERANCE
     release: Literal["", "served", "rolled back", "never healthy"] = ""
     server: Literal["gunicorn", "many threads", "starving"] = "gunicorn"
+    is_unseen: bool = False
+    is_alone: bool = False
 
 
 async def _later(delay_s: float, action: Callable[[], Awaitable[object]]) -> None:
@@ -122,7 +121,22 @@ async def stuck_replica(pair: Pair) -> None:
 async def hung_probe(pair: Pair) -> None:
     async with pair.break_replicas(1, "probe"):
         await pair.send(["/work"], 0.8 * pair.capacity, 180)
+        allocs = await pair.list_allocs()
+        assert any(alloc["status"] != "healthy" for alloc in allocs), allocs
     await pair.send(["/work"], 0.8 * pair.capacity, AFTER_S)
+
+
+async def agents_away(pair: Pair) -> None:
+    """Stop each agent in turn for a minute. nginx has no agent, so nothing happens to it."""
+    (first,) = await pair.list_allocs()
+    paths = ("/about", "/", "/work", "/about")
+    for number in list(pair.machines.agents):
+        async with pair.stop_agent(number):
+            await pair.send(paths, 3, 60)
+            assert await pair.list_failing_ingresses() == [number]
+        await pair.send(paths, 3, 20)
+        assert await pair.list_failing_ingresses() == []
+    assert first["id"] not in [alloc["id"] for alloc in await pair.list_allocs()]
 
 
 async def hung_threads(pair: Pair) -> None:
@@ -138,10 +152,8 @@ async def bad_release(pair: Pair, bug: str) -> None:
 
 
 INCIDENTS = {
-    "outage": Incident(outage, "no worse between restarts", 0.78, needs="service"),
-    "outage-spring": Incident(
-        outage, "no worse between restarts", 0.69, needs="service", app="spring"
-    ),
+    "outage": Incident(outage, "no worse", 0.78, needs="service"),
+    "outage-spring": Incident(outage, "no worse", 0.76, needs="service", app="spring"),
     "outage-before-release": Incident(
         outage_before_release, "no worse", 0.79, 2, "service", release="never healthy"
     ),
@@ -161,10 +173,11 @@ INCIDENTS = {
     "peak-in-watch": Incident(peak_in_watch, "no worse", 0.98, 2, release="served"),
     "peak-starving": Incident(peak_with(Pair.add_replica), "no worse", 0.98, 3, server="starving"),
     "one-stuck": Incident(stuck_replica, "better", 0.96, 2, server="many threads"),
-    "hung-probe": Incident(hung_probe, "limit", 0.66, 2),
+    "hung-probe": Incident(hung_probe, "no worse", 0.98, 2, is_unseen=True),
+    "agents-away": Incident(agents_away, "no worse", 1.0, is_unseen=True, is_alone=True),
     "database-down": Incident(database_down, "no worse", 0.84, 2, "database"),
     # A published limit: each probe of the locked page blocks a thread too, so they run out sooner.
-    "database-locked": Incident(database_locked, "no worse", 0.57, 2, "database", tolerance=0.07),
+    "database-locked": Incident(database_locked, "no worse", 0.57, 2, "database", tolerance=0.04),
     "downloads": Incident(partial(downloads, connection="keep-alive"), "no worse", 0.94),
     "downloads-close": Incident(partial(downloads, connection="close"), "no worse", 0.94),
     "one-slow": Incident(
@@ -205,7 +218,6 @@ def find_violation(
     incident: Incident,
     visits: Sequence[tuple[Visit, Visit]],
     restarts_s: Sequence[float],
-    start_time_s: float,
     push_output: str = "",
 ) -> str:
     """Return how mill, whose visits come first in each pair, breaks the promise; or ""."""
@@ -214,16 +226,13 @@ def find_violation(
     mill, plain = zip(*visits, strict=True)
     if compute_share(mill) < incident.floor:
         return f"below the floor of {incident.floor:.0%}"
-    if incident.promise == "limit":
-        return "" if _has_suffered(mill) else "the fault had no effect on mill"
     if missing := _find_missing_event(incident, mill, plain, push_output):
         return missing
     if incident.promise == "no worse between restarts":
-        limit_s = max(RESTART_S, start_time_s + AFTER_START_S)
         visits = [
             pair
             for pair in visits
-            if not any(-PATIENCE_S < pair[0].started_s - at_s < limit_s for at_s in restarts_s)
+            if not any(-PATIENCE_S < pair[0].started_s - at_s < RESTART_S for at_s in restarts_s)
         ]
         if len(visits) < (1 - MAX_EXCUSED_SHARE) * len(mill):
             return "restarts took too much of the time"
@@ -251,6 +260,8 @@ def _find_missing_event(
             return "the release did not fail its health check"
     elif incident.release and not has_new_version:
         return "the release never served"
+    if incident.is_unseen:
+        return ""
     if not _has_suffered(plain):
         return "the fault had no effect on nginx"
     if incident.release == "rolled back":  # retries may hide its fault from the visitors

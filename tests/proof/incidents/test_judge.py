@@ -22,9 +22,9 @@ def invent_visits(percent, new_version_at=()):
     return visits
 
 
-def judge(name, mill, plain, restarts_s=(), start_time_s=0, push_output=""):
+def judge(name, mill, plain, restarts_s=(), push_output=""):
     visits = list(zip(mill, plain, strict=True))
-    return find_violation(INCIDENTS[name], visits, restarts_s, start_time_s, push_output)
+    return find_violation(INCIDENTS[name], visits, restarts_s, push_output)
 
 
 @pytest.mark.parametrize("name", INCIDENTS)
@@ -38,9 +38,11 @@ def test_run_that_serves_nothing_fails(name):
     [
         ("database-down", 87, 88, (), ""),
         ("database-down", 87, 90, (), "worse"),
-        ("outage", 81, 81, (330, 660), ""),
-        ("outage", 13, 100, range(0, DURATION_S, 80), "below the floor of 78%"),
-        ("outage", 81, 100, range(0, DURATION_S, 100), "restarts took too much of the time"),
+        ("outage", 79, 82, (330, 660), "worse"),
+        ("long-peak", 81, 81, (330, 660), ""),
+        ("long-peak", 13, 100, range(0, DURATION_S, 80), "below the floor of 30%"),
+        ("long-peak", 81, 100, range(0, DURATION_S, 100), "restarts took too much of the time"),
+        ("agents-away", 99, 100, (), "below the floor of 100%"),
         ("release-errors", 15, 11, (), "below the floor of 90%"),
         ("one-frozen", 97, 96, (), "not better"),
         ("one-slow", 100, 100, (), "no fewer slow responses"),
@@ -59,17 +61,6 @@ def test_right_responses_must_not_take_much_longer(mill_s, plain_s, violation):
         return [v._replace(duration_s=v.duration_s + delay_s) for v in invent_visits(100)]
 
     assert judge("peak-1", delay(mill_s), delay(plain_s)) == violation
-
-
-def test_stated_limit_needs_only_its_floor_and_its_fault():
-    unharmed = [Visit(at_s, 0, True) for at_s in range(DURATION_S)]
-    assert judge("hung-probe", invent_visits(90), unharmed) == ""
-    assert judge("hung-probe", unharmed, unharmed) == "the fault had no effect on mill"
-
-
-def test_slow_start_does_not_excuse_the_rest_of_the_run():
-    visits = invent_visits(80)
-    assert "restarts" in judge("outage-spring", visits, visits, [300], start_time_s=400)
 
 
 @pytest.mark.parametrize(
