@@ -19,12 +19,22 @@ from reconciler.api.calls.cluster_file import ApplyClusterFile, ExportClusterFil
 from reconciler.api.calls.sources import ShowSource
 from reconciler.api.types.cluster_file import ClusterFileRequest
 from reconciler.errors import MillError
-from tests.docs.pages import find_fenced_blocks
 from tests.end_to_end.conftest import EndToEndCluster, SharedCluster, eventually_ignoring_errors
 
 pytestmark = [pytest.mark.containers, pytest.mark.slow]
 
-(GUIDE_FILE,) = (block.text for block in find_fenced_blocks() if block.title == "cluster.mill")
+PIPELINE_FILE = """
+cluster {}
+source "prod" {
+  gate { after = "staging"; approval = true }
+}
+source "staging" {
+  url              = "mill://prod"
+  environment      = "staging"
+  environment_host = "staging.localhost"
+  variables { env = "staging" }
+}
+"""
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="session")
@@ -40,11 +50,11 @@ async def find_leader_and_follower(cluster: EndToEndCluster) -> tuple[str, str]:
     return leader, next(name for name in cluster.dev.node_names if name != leader)
 
 
-async def test_staging_guide_is_set_up_through_a_follower(
+async def test_staging_is_set_up_through_a_follower(
     cluster: EndToEndCluster, tmp_path: Path
 ) -> None:
     _, follower = await find_leader_and_follower(cluster)
-    text = GUIDE_FILE.replace("cluster {}", f'cluster {{ store = "{tmp_path}" }}')
+    text = PIPELINE_FILE.replace("cluster {}", f'cluster {{ store = "{tmp_path}" }}')
     async with cluster.client(follower) as client:
         await client.call(ApplyClusterFile(ClusterFileRequest(text="cluster {}", prune=True)))
         applied = await client.call(ApplyClusterFile(ClusterFileRequest(text=text)))
