@@ -60,7 +60,7 @@ async def test_resets_wait_for_a_slow_envoy_but_not_forever(switch_s, reset_s):
     ("peer", "callers", "is_closed"),
     [("10.0.1.1", None, True), ("10.0.1.1", {"10.0.1.7"}, False), ("10.0.1.7", {"10.0.1.7"}, True)],
 )
-def test_acknowledged_upload_from_the_ingress_is_no_finished_call(peer, callers, is_closed):
+def test_upload_through_the_ingress_keeps_its_connection(peer, callers, is_closed):
     connection = TcpConnection(("10.0.1.9", 80), (peer, 4000), 0.5, 0.5, False, 0, b"")
     assert _has_answered_call(5, callers, connection) is is_closed
 

@@ -1,4 +1,4 @@
-"""A team's cluster is upgraded from the last release, works on, goes back, and is rebuilt.
+"""Upgrade a team's cluster from the last release, use it, downgrade it, and rebuild it.
 
 A failed step does not end the test, so that one run reports every restart, failed request and
 refusal.

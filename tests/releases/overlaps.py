@@ -59,7 +59,7 @@ class Cell(NamedTuple):
         return "/".join(self)
 
     def choose_watch(self) -> str:
-        """Return a kind of watch, such that any three of the four values meet both kinds."""
+        """Return the default or an explicit watch. Neighbouring cells get different ones."""
         dimensions = zip((GATES, FAULTY_WORKLOADS, FAULT_KINDS, EVENTS), self, strict=True)
         position = sum([*values].index(value) for values, value in dimensions)
         return [*WATCH_PERIODS_S][position % 2]
