@@ -7,6 +7,7 @@ from __future__ import annotations
 import gc
 import logging
 import signal
+import tracemalloc  # noqa: F401
 from collections.abc import Generator, Iterator
 from pathlib import Path
 
@@ -21,6 +22,9 @@ from tests.support.shared_clusters import run_shared_cluster_tests_last
 
 # Import hypothesis early. Otherwise its pytest plugin imports it at the very end, where Debian's
 # Python 3.11.2 was seen to fail parsing it ("AST constructor recursion depth mismatch").
+
+# Import tracemalloc early too. Otherwise pytest imports it when the first finalizer warns, and a
+# second finalizer that runs during that import fails whichever test is running.
 
 # Use the same examples in every run and no deadline, so that failures are reproducible and never
 # caused by a slow machine.
