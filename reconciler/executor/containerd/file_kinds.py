@@ -48,18 +48,17 @@ def is_disposable_directory(path: str) -> bool:
     return any(map(DISPOSABLE_DIRECTORY_RE.fullmatch, directories))
 
 
-def is_database_file(path: Path) -> bool:
+def is_database_file(path: str | Path) -> bool:
     """Return True for a database in one regular file. The path's directory must be trusted."""
     try:
-        if not stat.S_ISREG(path.lstat().st_mode):
-            return False
+        if os.path.splitext(path)[1] in _DATABASE_SUFFIXES or os.path.lexists(f"{path}-wal"):
+            return stat.S_ISREG(os.lstat(path).st_mode)
+        return has_sqlite_header(path)
     except FileNotFoundError:
         return False
-    is_named_so = path.suffix in _DATABASE_SUFFIXES or os.path.lexists(f"{path}-wal")
-    return is_named_so or has_sqlite_header(path)
 
 
-def has_sqlite_header(path: Path) -> bool:
+def has_sqlite_header(path: str | Path) -> bool:
     """Return True for an SQLite database. Raises OSError.
 
     A container may replace the file at any time, so no link, pipe or device is ever opened.

@@ -186,7 +186,7 @@ class WrittenFileSearch:
                     if entry.is_dir(follow_symlinks=False):
                         self._add_directory(directory, entry.name)
                     elif entry.is_file(follow_symlinks=False):
-                        self._add_file(directory, host_path / entry.name)
+                        self._add_file(directory, entry)
 
     def _add_directory(self, parent: WrittenDirectory, name: str) -> None:
         path = parent.path / name
@@ -202,9 +202,9 @@ class WrittenFileSearch:
             image = None
         parent.children.append(WrittenDirectory(path, image))
 
-    def _add_file(self, directory: WrittenDirectory, file: Path) -> None:
+    def _add_file(self, directory: WrittenDirectory, file: os.DirEntry[str]) -> None:
         name = file.name
-        status = file.lstat()
+        status = file.stat(follow_symlinks=False)
         if original := _find_in_image(directory.image, name):
             before = original.layer_paths[0].lstat()
             if (before.st_size, before.st_mtime_ns) == (status.st_size, status.st_mtime_ns):
@@ -214,24 +214,25 @@ class WrittenFileSearch:
         owner = file_kinds.strip_journal_suffix(name)
         if file_kinds.DISPOSABLE_FILE_RE.fullmatch(name) or (owner != name and not status.st_size):
             return
+        owner_path = file.path.removesuffix(name) + owner
         # Unlike the modification time, ctime is also new for a file that was unpacked or moved.
         period = bisect_left(self._health_changes_ns, status.st_ctime_ns)
         # A restart may write to a database, which hides the time of the earlier writes.
         is_database = (
             period > 0
             and not file_kinds.SAMPLE_FILE_RE.fullmatch(name)
-            and file_kinds.is_database_file(file.parent / owner)
+            and file_kinds.is_database_file(owner_path)
         )
         if period % 2 or is_database or (period and self._was_written_while_healthy(file, status)):
             directory.data_files.add(owner if is_database else name)
             directory.has_data = True
             directory.has_database |= is_database
-            if is_database and file_kinds.has_sqlite_header(file.parent / owner):
+            if is_database and file_kinds.has_sqlite_header(owner_path):
                 self._sqlite_files.add(directory.path / owner)
         elif file_kinds.CODE_FILE_RE.fullmatch(name) and status.st_size:
             directory.has_generated_code = True
 
-    def _was_written_while_healthy(self, path: Path, status: os.stat_result) -> bool:
+    def _was_written_while_healthy(self, path: os.PathLike[str], status: os.stat_result) -> bool:
         """Check a file's mtime and birth time, because a later start's chown changes its ctime."""
         return any(
             time_ns <= status.st_ctime_ns and bisect_left(self._health_changes_ns, time_ns) % 2

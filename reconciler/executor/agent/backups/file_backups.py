@@ -216,9 +216,8 @@ def _find_database(directory: Path) -> _Database | None:
             block = f'backup {{ dump = "{dump}" }}' if dump else _LONG_PAUSE
             return _Database(printable(str(path)), block)
         for name in files:
-            with contextlib.suppress(FileNotFoundError):
-                if is_database_file(Path(parent, name)):
-                    return _Database(printable(str(path / name)), _LONG_PAUSE)
+            if is_database_file(f"{parent}/{name}"):
+                return _Database(printable(str(path / name)), _LONG_PAUSE)
     return None
 
 
