@@ -194,7 +194,7 @@ async def test_copies_need_a_password_that_stays_as_long_as_they_do(
     assert "without a password" in (await configure("backup", "")).text
 
     await copy_data_into_preview(cluster)
-    assert (await configure("empty")).is_success
+    assert not (await configure("empty")).json()["previews"].get("advice")
     assert "the copied data of shop-a" in (await configure("empty", "")).text
     await cluster.nodes[0].ledger.propose_command(c.EndPreview("shop-a"))
     assert (await configure("empty", "")).is_success

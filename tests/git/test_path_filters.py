@@ -236,6 +236,14 @@ async def test_failed_job_blocks_while_later_runs_skip_it(
 
 @pytest.mark.slow
 @AT_BOTH_FORGES
+async def test_job_that_passed_in_a_failed_run_may_be_skipped_afterwards(shop: Monorepo):
+    await set_gates(shop.leader, ReleaseGates(checks=("test",)))
+    shop.push_jobs(front="success", back="failure", test="failure")
+    await shop.expect_deploys(shop.push_jobs(front="skipped", back="success", test="success"))
+
+
+@pytest.mark.slow
+@AT_BOTH_FORGES
 async def test_skipped_job_is_awaited_but_an_optional_failure_blocks_nothing(shop: Monorepo):
     await set_gates(shop.leader, ReleaseGates(checks=("test",), approval=True))
     shop.push_jobs(lint="failure", back="skipped", test="success")

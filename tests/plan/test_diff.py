@@ -47,6 +47,13 @@ def test_same_manifest_changes_nothing():
     assert plan.changes == ()
 
 
+def test_stop_timeout_that_was_not_stated_is_shown_as_the_default():
+    cluster = make_three_node_cluster()
+    cluster.deploy(make_service("web"))
+    [service_diff] = cluster.plan(make_service("web", stop_timeout_ms=20_000)).diffs
+    assert service_diff.changes == (FieldChange("stop_timeout", "default", "20s"),)
+
+
 def test_changed_field_shows_old_and_new_value():
     cluster = make_three_node_cluster()
     cluster.deploy(make_service("web", replicas=2, memory_bytes=512_000_000))

@@ -158,3 +158,5 @@ def test_default_keep_daily_is_no_change_that_would_end_a_hotfix() -> None:
     stored = read_service("backup { keep_daily = 0 }")
     assert is_same_declared_spec(read_service("backup { }"), stored)
     assert not is_same_declared_spec(read_service("backup { keep_daily = 8 }"), stored)
+    counted = read_service("backup { keep = 3 }")
+    assert not is_same_declared_spec(read_service("backup { keep = 3; keep_daily = 7 }"), counted)

@@ -141,6 +141,35 @@ def test_rollback_keeps_a_later_scaling(site: PlainSite) -> None:
     assert "scal" in site.stack.run("mill git show prod").text
 
 
+@pytest.mark.parametrize("before", ["per_node = true", "replicas = 2"])
+def test_rollback_restores_the_placement_of_a_service_on_every_node(
+    tmp_path: Path, before: str
+) -> None:
+    with running_plain_site(tmp_path, before) as site:
+        running, spec = site.list_running(), site.state.live_spec("web")
+        manifest = site.stack.checkout / "app.mill"
+        manifest.write_text(manifest.read_text().replace(before, "per_node = true"))
+        break_checkout(site)
+        site.release("v2")
+        site.stack.settle()
+        assert (site.list_running(), site.state.live_spec("web")) == (running, spec)
+        assert not site.state.services["web"].diverged
+
+
+def test_scaling_does_not_end_the_placement_on_every_node_that_a_rollback_restores(
+    tmp_path: Path,
+) -> None:
+    with running_plain_site(tmp_path, "per_node = true") as site:
+        running = site.list_running()
+        manifest = site.stack.checkout / "app.mill"
+        manifest.write_text(manifest.read_text().replace("per_node = true", ""))
+        site.release("v2")
+        assert site.stack.run(f"mill scale web={len(running) + 1}").code == 0
+        break_checkout(site)
+        site.stack.settle()
+        assert site.list_running() == running
+
+
 def test_worker_that_was_already_failing_rolls_nothing_back(site: PlainSite) -> None:
     site.stack.faults["worker", "v1"] = CRASH
     site.stack.crash("worker")
@@ -148,6 +177,20 @@ def test_worker_that_was_already_failing_rolls_nothing_back(site: PlainSite) -> 
     commit = site.release("v2")
     site.stack.settle()
     assert (site.find_deploy(commit).watch_result, site.list_running()) == ("passed", ["v2"])
+
+
+def test_crash_of_a_service_that_was_already_failing_does_not_restart_the_minute(
+    site: PlainSite,
+) -> None:
+    site.stack.faults["web", "v1"] = CRASH
+    site.stack.crash("web")
+    site.stack.cluster.wait(50)
+    del site.stack.faults["web", "v1"]
+    commit = site.release("v2")
+    site.stack.cluster.wait(40)
+    site.stack.crash("web", "v2")
+    site.stack.cluster.wait(30)
+    assert site.find_deploy(commit).watch_result == "passed"
 
 
 def test_quick_merges_pass_the_gate_and_raise_nothing(tmp_path: Path) -> None:

@@ -88,6 +88,16 @@ def test_discard_ends_only_the_change_that_its_page_showed(tmp_path: Path) -> No
         assert stack.list_serving("blog") == {frozenset({"v1"})}
 
 
+def test_discard_names_the_changes_of_a_commit_that_waits_behind_the_hotfix(tmp_path: Path) -> None:
+    with running_stack(tmp_path) as stack:
+        stack.edit("fix", "blog")
+        assert stack.run("mill deploy --hold").code == 0
+        stack.git("checkout", "blog.mill")
+        stack.push("v2", "db", "blog")
+        stack.settle()
+        assert "db: image" in find_form(stack.user.open_page("/sources/prod"), "/discard/").text
+
+
 def test_service_at_zero_can_be_scaled_up(tmp_path: Path) -> None:
     with running_stack(tmp_path) as stack:
         assert stack.run("mill scale blog=0").code == 0

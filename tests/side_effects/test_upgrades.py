@@ -260,6 +260,18 @@ def test_setup_command_runs_on_the_volume_before_the_first_start(apps: AppWorld)
     assert (apps.get_tags(), apps.get_data().notes) == ({"wiki": "1"}, ["generated"])
 
 
+def test_revert_of_the_commit_that_added_the_block_keeps_the_way_back(apps: AppWorld) -> None:
+    own_image = WIKI.replace("upgrade { }", 'registry_auth = "login"')
+    assert apps.admin.run("mill secret set login user:password").code == 0
+    apps.install(own_image)
+    apps.change('"login"', '"login"; upgrade { }')
+    apps.bump("1-patch")
+    apps.change("; upgrade { }", "")
+    apps.bump("1")
+    apps.mill("volume backup pages")
+    assert len(apps.list_backups()) == 2
+
+
 def test_rollback_takes_no_backup_and_removing_the_block_releases_them(apps: AppWorld) -> None:
     apps.install(WIKI)
     apps.bump("1-patch")

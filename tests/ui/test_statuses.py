@@ -54,6 +54,7 @@ async def test_pages_and_cli_agree_on_every_status(cluster: ApiTestCluster) -> N
             text = await read("/tasks", replace(sample, tasks=(replace(task, last=run),)))
             word = {"ok": "succeeded"}.get(_format_run_result(run), _format_run_result(run))
             assert f"last run {word}" in text.replace("run:", "run")
+    assert _format_run_result(replace(task.last, status="succeeded", exit_code=0)) == "ok"
 
     for outcome in get_args(DeployOutcome):
         deploy = replace(sample.deploys[0], outcome=outcome)
