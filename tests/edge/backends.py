@@ -17,11 +17,18 @@ def next_loopback_address() -> str:
     return f"127.{80 + os.getpid() % 100}.{os.getpid() // 100 % 250}.{number % 250 + 1}"
 
 
+_returned_ports: set[tuple[str, int]] = set()
+
+
 def free_port(address: str) -> int:
-    with socket.socket() as probe:
-        probe.bind((address, 0))
-        port: int = probe.getsockname()[1]
-        return port
+    """Return a new port each time. The kernel may offer one again until its server has bound it."""
+    while True:
+        with socket.socket() as probe:
+            probe.bind((address, 0))
+            port: int = probe.getsockname()[1]
+        if (address, port) not in _returned_ports:
+            _returned_ports.add((address, port))
+            return port
 
 
 class EchoBackend:
