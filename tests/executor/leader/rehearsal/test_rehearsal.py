@@ -165,7 +165,7 @@ async def test_surge_is_fine_and_crash_is_rolled_back(
     assert result.verdict == "fine"
     assert result.lines[0].endswith("with no downtime")
     assert result.lines[1].startswith(
-        "if the new web crashes soon after becoming healthy: web is unavailable for "
+        "if the new web crashes soon after becoming healthy: requests to web wait up to "
     )
     assert not any("watch" in line for line in result.lines)
     assert [world.outcome for world in result.worlds].count("taken_back") == 1
