@@ -330,7 +330,8 @@ def pass_night_and_go_back(team: Team) -> None:
     machines = team.machines
     with team.undisturbed("a day of the new defaults"):
         team.pass_day()
-        machines.wait_until(lambda: bool(team.list_backups("db-data")), 150)
+        volumes = ("db-data", "media", "media-staging", "wiki-pages-wiki")  # they take turns
+        machines.wait_until(lambda: all(map(team.list_backups, volumes)), 150)
     with team.step("restore of the nightly backup"):
         team.mill("volume restore db-data --yes")
         machines.wait_until(lambda: "query passed" in team.mill("logs writer --tail 2"))
