@@ -72,8 +72,9 @@ class StoryEventLoop(VirtualTimeEventLoop):
         self,
         loop: asyncio.AbstractEventLoop,
         coro: Coroutine[Any, Any, T],
-        context: contextvars.Context | None = None,
+        **options: Any,
     ) -> DeterministicAsyncioTask[T]:
-        task = super()._make_task(loop, coro, context)
+        task = super()._make_task(loop, coro, **options)
+        context = options.get("context")
         task.owner = PROCESS.get() if context is None else context.get(PROCESS)
         return task

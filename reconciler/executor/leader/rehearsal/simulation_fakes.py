@@ -60,11 +60,11 @@ class DeterministicAsyncioTask(asyncio.Task[T]):
         self,
         coro: Coroutine[Any, Any, T] | Generator[Any, None, T],
         loop: VirtualTimeEventLoop,
-        context: contextvars.Context | None,
+        **options: Any,
     ) -> None:
         loop.task_count += 1
         self._number = loop.task_count
-        super().__init__(coro, loop=loop, context=context)
+        super().__init__(coro, loop=loop, **options)
 
     def __hash__(self) -> int:
         return self._number
@@ -186,9 +186,9 @@ class VirtualTimeEventLoop(base_events.BaseEventLoop):
         self,
         _loop: asyncio.AbstractEventLoop,
         coro: Coroutine[Any, Any, T],
-        context: contextvars.Context | None = None,
+        **options: Any,
     ) -> DeterministicAsyncioTask[T]:
-        task = DeterministicAsyncioTask(coro, self, context)
+        task = DeterministicAsyncioTask(coro, self, **options)
         self._pending_tasks[task] = None
         task.add_done_callback(self._discard_task)
         return task
