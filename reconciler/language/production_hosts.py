@@ -179,9 +179,9 @@ def _compile_loose_pattern(domain: str) -> re.Pattern[str]:
 
 def _decode_base64(text: str) -> str:
     """Decode standard or URL-safe base64. Bytes that are not ASCII become separators."""
-    digits = "".join(text.split())
+    digits = "".join(text.split()).replace("-", "+").replace("_", "/")
     digits = digits[:-1] if len(digits) % 4 == 1 else digits
-    return base64.urlsafe_b64decode(digits + "==").decode("ascii", errors="replace")
+    return base64.b64decode(digits + "==").decode("ascii", errors="replace")
 
 
 def _join_names(names: Sequence[str]) -> str:
