@@ -22,11 +22,10 @@ from tests.machines.rolling import (
     upgrade_order,
 )
 from tests.upgrade.versions import (
-    FIRST_RELEASE_COMMIT,
     LAST_RELEASE_COMMIT,
     OLDEST_PEER_COMMIT,
+    extract_first_release,
     extract_release,
-    needs_first_release_node,
 )
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(600), pytest.mark.slow]
@@ -58,12 +57,11 @@ def test_rolling_upgrade_fails_no_request_and_loses_no_data(
     assert {row["version"] for row in machines.nodes().values()} != {""}
 
 
-@needs_first_release_node
 def test_stop_of_all_agents_upgrades_the_first_release_although_one_node_stays_behind(
     make_machines: LabClusterFactory, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     machines = make_machines(3)
-    old = extract_release(tmp_path_factory.mktemp("release"), FIRST_RELEASE_COMMIT)
+    old = extract_first_release(tmp_path_factory.mktemp("release"))
     form_cluster_at_version(machines, 3, old)
     upgraded = (1, 2)
     before = {number: machines.containers(number) for number in upgraded}

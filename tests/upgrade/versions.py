@@ -24,16 +24,16 @@ LAST_RELEASE_COMMIT = "1866394f"
 """The only release to which a cluster can go back. Change it whenever a release is recorded."""
 WAY_BACK_FORMAT = OLDEST_PEER_FORMAT
 """The highest format that ordinary work may need, because it goes on during a rolling upgrade."""
-needs_first_release_node = pytest.mark.skipif(
-    sys.version_info >= (3, 13),
-    reason="the DNS process of release 0.1.0 does not start on Python 3.13 or newer",
-)
-"""From that version on, asyncio checks the path of a Unix socket, which 0.1.0 has made invalid."""
 
 
 def extract_first_release(directory: Path) -> Path:
     """Extract the first release from git history. Skips the test if the commit is missing."""
-    return extract_release(directory, FIRST_RELEASE_COMMIT)
+    tree = extract_release(directory, FIRST_RELEASE_COMMIT)
+    if sys.version_info >= (3, 13):  # asyncio would check a socket's path that 0.1.0 has broken
+        server = tree / "reconciler/edge/dnsserver.py"
+        call = "start_unix_server(self._feed, sock=control"
+        server.write_text(server.read_text().replace(call, f"{call}, cleanup_socket=False"))
+    return tree
 
 
 def extract_release(directory: Path, commit: str) -> Path:

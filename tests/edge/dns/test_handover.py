@@ -30,11 +30,7 @@ from tests.edge.dns.process_fixtures import (
 from tests.edge.nodes import LoadGenerator
 from tests.support.ports import free_port
 from tests.support.wait import wait_until
-from tests.upgrade.versions import (
-    create_next_version,
-    extract_first_release,
-    needs_first_release_node,
-)
+from tests.upgrade.versions import create_next_version, extract_first_release
 
 pytestmark = pytest.mark.slow
 
@@ -60,10 +56,7 @@ async def resolve_once(port: int, name: str) -> list[str]:
     ]
 
 
-@pytest.mark.parametrize(
-    "version",
-    [pytest.param(extract_first_release, marks=needs_first_release_node), create_next_version],
-)
+@pytest.mark.parametrize("version", [extract_first_release, create_next_version])
 @pytest.mark.containers
 async def test_dns_upgrade_under_load_answers_every_query(
     dns_dir: Path,
