@@ -1,6 +1,6 @@
 module mill/buildkitd
 
-go 1.26.8
+go 1.27.5
 
 require github.com/moby/buildkit v0.35.1
 
