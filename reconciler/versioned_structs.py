@@ -147,7 +147,8 @@ class _StoredMeta(msgspec.StructMeta):
         if non_singleton_defaults:
             namespace["__post_init__"] = _make_default_normalizer(non_singleton_defaults)
         namespace |= {"__later__": added_fields, "__since__": since, "__sparse__": sparse}
-        return super().__new__(mcs, name, bases, namespace, **config | {"omit_defaults": True})
+        config["omit_defaults"] = True
+        return super().__new__(mcs, name, bases, namespace, **config)
 
 
 def _constant_factory(value: Any) -> Any:

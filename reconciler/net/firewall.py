@@ -489,9 +489,8 @@ def _match_nft_rule(
 
 
 def _match_nft_expression(expression: dict[str, Any], packet: SimulatedPacket) -> bool | None:
-    ((kind, selector),) = (
-        expression["left"].items() if isinstance(expression["left"], dict) else (("", {}),)
-    )
+    left: dict[str, Any] = expression["left"] if isinstance(expression["left"], dict) else {"": {}}
+    ((kind, selector),) = left.items()
     operand = expression["right"]
     values = (
         operand.get("set", [operand])

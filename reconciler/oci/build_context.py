@@ -8,10 +8,13 @@ import os
 import re
 import stat
 from collections.abc import Iterable, Iterator, Sequence
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from reconciler.errors import MillError
 from reconciler.util.jvm_build_files import has_jvm_build_file_name
+
+if TYPE_CHECKING:
+    from _hashlib import _HashObject
 
 # A build context is stored among the cluster's images, as an OCI artifact with one blob. Pure.
 #
@@ -130,7 +133,7 @@ GIT_OBJECT_FORMATS = ("sha1", "sha256")
 """The hash algorithms for git object ids, named as in `git init --object-format`."""
 
 
-def new_git_blob_hasher(size: int, object_format: str = GIT_OBJECT_FORMATS[0]) -> hashlib._Hash:
+def new_git_blob_hasher(size: int, object_format: str = GIT_OBJECT_FORMATS[0]) -> _HashObject:
     """Return a hash object that yields git's blob id once it has been updated with `size` bytes of
     content.
     """

@@ -97,7 +97,7 @@ def _build_endpoint(binding: Binding[RequestContext]) -> Endpoint:
         return result if isinstance(result, Response) else json_response(result, route.status)
 
     return Endpoint(
-        **msgspec.structs.asdict(route) | {"served_by": route.server},
+        **msgspec.structs.asdict(msgspec.structs.replace(route, served_by=route.server)),
         handler=handle,
         binding=binding,
         summary=summarize_call(call),

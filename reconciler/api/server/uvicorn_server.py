@@ -182,7 +182,7 @@ class StrictHttpProtocol(HttpToolsProtocol):
         self._idle_connections[self] = None
         self._schedule_idle_check()
 
-    def data_received(self, data: bytes) -> None:
+    def data_received(self, data: bytes | memoryview) -> None:
         """Parse incoming data. The connection counts as idle until a complete header
         block arrives.
         """

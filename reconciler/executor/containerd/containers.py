@@ -552,7 +552,7 @@ async def wait_for_container(client: ContainerdClient, container_id: str) -> Pro
     cancel it, because an interrupted Wait leaks memory in the shim. Raises `RuntimeNotFoundError`
     if the task does not exist.
     """
-    shared_wait = client.shared_waits.get(container_id)
+    shared_wait: asyncio.Future[ProcessExit] | None = client.shared_waits.get(container_id)
     if shared_wait is None:
         shared_wait = asyncio.ensure_future(wait_for_process(client, container_id))
         client.shared_waits[container_id] = shared_wait

@@ -127,5 +127,6 @@ def _unbuilt_workloads(deploy: Deploy) -> tuple[str, ...]:
 def deploy_trigger_to_response(origin: DeployTrigger) -> DeployOrigin:
     """Convert the record of who or what triggered a deploy to its API representation."""
     fields = copy_shared_fields(origin, DeployOrigin)
-    optional = ("no_cache", "approved_by", "gates_bypassed_by")
-    return DeployOrigin(**fields | {name: fields[name] or UNSET for name in optional})
+    for name in ("no_cache", "approved_by", "gates_bypassed_by"):
+        fields[name] = fields[name] or UNSET
+    return DeployOrigin(**fields)
