@@ -24,8 +24,10 @@
 SHELL := /bin/bash
 # Always cache bytecode, regardless of the environment: the CLI starts twice as fast.
 unexport PYTHONDONTWRITEBYTECODE
-# Prefer Debian's Python: servers use it, and other builds found in PATH ran half as fast.
-PYTHON ?= $(firstword $(wildcard /usr/bin/python3) python3)
+# A new .venv gets the Python of .python-version. A machine without it, and a server, use Debian's.
+SYSTEM_PYTHON := $(firstword $(wildcard /usr/bin/python3) python3)
+LATEST_PYTHON := python$(file <.python-version)
+PYTHON ?= $(if $(filter install,$(MAKECMDGOALS)),$(SYSTEM_PYTHON),$(shell $(LATEST_PYTHON) -c '' 2>/dev/null && echo $(LATEST_PYTHON) || echo $(SYSTEM_PYTHON)))
 BIN := .venv/bin
 INSTALL = PYTHON="$(PYTHON)" bash scripts/install.sh
 # Run this before any test: the compiler has a low priority, so it barely advances beside test clusters.
@@ -130,13 +132,13 @@ soak-mutants: venv
 	$(BIN)/python -m tests.sim.whole.mutants
 
 # A reproducible build for each supported architecture. The output is committed because servers have no compiler.
-ZIG := .venv/ziglang==0.17.0
+ZIG := .venv/ziglang==0.17.1
 zig: venv
 	@[ -d $(ZIG) ] || $(BIN)/pip install -qq --disable-pip-version-check --no-deps --target $(ZIG) $(notdir $(ZIG))
 
 envoy-module: zig
 	@cd reconciler/edge/envoy && for name in http1_fixup prompt_close; do for machine in x86_64 aarch64; do \
-	  ../../../$(ZIG)/ziglang/zig cc -target $$machine-linux-none -c -fPIC -O2 -fno-stack-protector -Wall -Wextra \
+	  ../../../$(ZIG)/ziglang/zig cc -std=c23 -target $$machine-linux-none -c -fPIC -O2 -fno-stack-protector -Wall -Wextra \
 	    -Wno-unused-parameter -DSOURCE="\"$$(sha256sum < $$name.c | cut -d ' ' -f 1)\"" -o ../../../$(ZIG)/$$name.o $$name.c && \
 	  ../../../$(ZIG)/ziglang/zig ld.lld -shared -s -o $$name.$$machine.so ../../../$(ZIG)/$$name.o || exit 1; \
 	done; done

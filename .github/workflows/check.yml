@@ -11,7 +11,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 45
     # Debian 12 as root, so that `make unit` can install its programs, with the Node.js that actions need on Gitea and Forgejo.
-    container: node:22-bookworm
+    container: node:26-bookworm
     steps:
       - uses: actions/checkout@v5
         with:

@@ -49,7 +49,8 @@ def run_make(
     on_line: Callable[[str], object] = len,
 ) -> MakeResult:
     """Run a target on a machine that has the packages `present`, until apt would change it."""
-    shutil.copy(ROOT / "Makefile", directory)
+    for name in ("Makefile", ".python-version"):
+        shutil.copy(ROOT / name, directory)
     shutil.copytree(ROOT / "scripts", directory / "scripts")
     names = {"python3-venv", *re.findall(r"[a-z][a-z0-9-]+", (ROOT / "Makefile").read_text())}
     files = {

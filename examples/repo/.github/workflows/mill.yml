@@ -9,7 +9,7 @@ on:
 jobs:
   manifests:
     runs-on: ubuntu-latest
-    container: node:22-bookworm
+    container: node:26-bookworm
     steps:
       - uses: actions/checkout@v5
       - name: Install mill
