@@ -286,11 +286,12 @@ class _SyntaxTreeBuilder:
             return self._build_unsupported(
                 node, _UNSUPPORTED_NODE_DESCRIPTIONS.get(kind, "an expression")
             )
-        if node.data == "unary_op" and str(node.children[0]) == "-":
-            number = self.build_value(node.children[1])
-            if isinstance(number, NumberLiteral):
-                # The grammar parses `-1` as an operator and a term, but `-12` as one literal.
-                return NumberLiteral(node.children[0].start_pos, number.end, "-" + number.text)
+        if node.data == "unary_op":  # the grammar's numbers have no sign
+            operator, operand = node.children
+            if str(operator) == "-" and operand.data == "expr_term":
+                number = self.build_value(operand)
+                if isinstance(number, NumberLiteral):
+                    return NumberLiteral(operator.start_pos, number.end, "-" + number.text)
         if node.data == "expr_term":
             return self._build_unsupported(node, "an expression in parentheses")
         return self._build_unsupported(

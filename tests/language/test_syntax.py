@@ -178,7 +178,8 @@ PATHOLOGICAL_INPUTS = {
     "sums": (b"a = 1" + b"+1" * (MAX_PAYLOAD_BYTES // 2), "limit of 60000 syntax tokens"),
     "short sum": (b"a = 1" + b"+1" * 4 * REPEAT_COUNT, "is outside any block"),
     "indices": (b"a = a" + b"[0]" * 3 * REPEAT_COUNT, "is outside any block"),
-    "negations": (b"a = " + b"!" * 50_000 + b"1", "unexpected `!`"),
+    "negations": (b"a = " + b"!" * 50_000 + b"1", "is outside any block"),
+    "signs": (b'service "a" { image = "a"; port = ' + b"-" * 50_000 + b"1 }", "not an expression"),
     "heredoc": (b"a = <<E\n" + b"x\n" * (MAX_PAYLOAD_BYTES // 2), "has no closing line"),
     "heredocs": (
         b"".join(b"a = <<T%d\nT%d\n" % (n, n) for n in range(REPEAT_COUNT * 9 // 5)),
