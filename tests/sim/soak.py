@@ -11,6 +11,7 @@ from __future__ import annotations
 import argparse
 import hashlib
 import logging
+import multiprocessing
 import os
 import sys
 import time
@@ -188,7 +189,7 @@ def main(arguments: list[str]) -> int:
     soak = SoakHistory(options.state, code_hash(ROOT))
     ends_at = time.monotonic() + options.minutes * 60
     batches = next_batches(soak, options.goal)
-    pool = ProcessPoolExecutor(options.jobs)
+    pool = ProcessPoolExecutor(options.jobs, multiprocessing.get_context("fork"))
     try:
         # All batches are queued at once, so that no process waits for the slowest simulation.
         for (number, first, end), failed in zip(batches, pool.map(run_batch, batches), strict=True):

@@ -130,7 +130,7 @@ def run_rounds(plans: list[RoundPlan], options: argparse.Namespace) -> bool:
         f"{len(plans)} rounds on {options.clusters} clusters; the logs are in {output}", flush=True
     )
     workers = [
-        multiprocessing.Process(
+        multiprocessing.get_context("fork").Process(
             target=run_cluster, args=(plans, options.checkout, output, options.mixed)
         )
         for _ in range(options.clusters)
