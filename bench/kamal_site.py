@@ -32,6 +32,7 @@ from reconciler.net.netns import run_in_namespace
 from tests.images.build import LayerFile, build_image, build_layer, push_image
 from tests.images.busybox import find_busybox
 from tests.images.compile import HOST_ARCH, compile_server
+from tests.images.libraries import list_libraries
 from tests.images.registry import local_registry
 from tests.machines.cluster import LabCluster, lab_cluster, read_command_line
 
@@ -143,9 +144,8 @@ def _push_tool_images(url: str, kamal: KamalInstallation) -> None:
     """Publish substitutes for the images of Docker Hub that Kamal uses."""
 
     def push(image: str, program: Path, config: Mapping[str, object], *more: LayerFile) -> None:
-        libraries = subprocess.run(["ldd", program], capture_output=True, text=True, check=False)
         files = {"bin/busybox": find_busybox(), f"bin/{program.name}": program}
-        files |= {path: Path("/", path) for path in re.findall(r"\s/(\S+)", libraries.stdout)}
+        files |= {str(path)[1:]: path for path in list_libraries(program)}
         layer = [LayerFile(path, file.read_bytes(), mode=0o755) for path, file in files.items()]
         layer += [LayerFile("tmp", is_directory=True, mode=0o1777), *more]
         name, _, tag = image.partition(":")

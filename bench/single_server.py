@@ -35,6 +35,7 @@ from bench.swarm import (
 from reconciler.net.socket_handover import create_ipv4_socket_in_netns
 from tests.git.git_fixtures import GitWorkTree
 from tests.images.compile import compile_server
+from tests.images.libraries import list_libraries
 from tests.machines.cluster import LabCluster, lab_cluster, read_command_line
 from tests.machines.lab import Lab
 
@@ -343,8 +344,7 @@ def _read_caddy_files() -> dict[str, bytes]:
     caddy = shutil.which("caddy")
     if caddy is None:
         raise SwarmUnavailableError("caddy is not installed; `make bench` installs it")
-    listing = subprocess.run(["ldd", caddy], capture_output=True, text=True, check=False).stdout
-    libraries = {path: Path("/", path).read_bytes() for path in re.findall(r"\s/(\S+)", listing)}
+    libraries = {str(path)[1:]: path.read_bytes() for path in list_libraries(Path(caddy))}
     return {"caddy": Path(caddy).read_bytes(), **libraries}
 
 

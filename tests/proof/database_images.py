@@ -8,7 +8,6 @@ The script also creates things that a team later changes or deletes, such as the
 from __future__ import annotations
 
 import os
-import re
 import subprocess
 import sys
 from collections.abc import Iterable
@@ -16,6 +15,7 @@ from pathlib import Path
 
 from tests.images.build import BuiltTestImage, LayerFile, build_image, build_layer
 from tests.images.busybox import find_busybox
+from tests.images.libraries import list_libraries
 from tests.support.conda_programs import require_conda_program
 
 STRIP_ABOVE_BYTES = 60_000_000
@@ -202,8 +202,7 @@ def build_server_image(
     **config: str,
 ) -> BuiltTestImage:
     """Return an image with busybox, and the programs and their libraries at the host's paths."""
-    linked = subprocess.run(["ldd", *programs], capture_output=True, text=True, check=False).stdout
-    libraries = (Path(os.path.normpath(path)) for path in re.findall(r"(/\S+) \(0x", linked))
+    libraries = (Path(os.path.normpath(path)) for path in list_libraries(*programs))
     files = [
         LayerFile(str(path)[1:], _read_program(path), 0o755)
         for path in {*programs, *libraries, *data}

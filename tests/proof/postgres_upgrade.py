@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import re
 import subprocess
 import sys
 from dataclasses import dataclass
@@ -21,6 +20,7 @@ from tests.docs.sections import read_blocks
 from tests.end_to_end.conftest import EndToEndCluster, run_cluster
 from tests.images.build import LayerFile, build_image, build_layer, push_image
 from tests.images.busybox import find_busybox
+from tests.images.libraries import list_libraries
 from tests.images.registry import local_registry
 from tests.images.system_packages import find_installed_postgres
 from tests.support.conda_programs import require_conda_program
@@ -52,8 +52,7 @@ def build_postgres_layer(bin_dir: Path, share_dir: Path, module_dir: Path) -> tu
     """Return a layer with busybox and a PostgreSQL installation, at the host's paths."""
     binaries = [bin_dir / name for name in PROGRAMS.split()]
     binaries += [module_dir / name for name in ("plpgsql.so", "dict_snowball.so", "citext.so")]
-    linked = subprocess.run(["ldd", *binaries], capture_output=True, text=True, check=True).stdout
-    paths = {*binaries, *map(Path, re.findall(r"(/\S+) \(0x", linked))}
+    paths = {*binaries, *list_libraries(*binaries)}
     paths |= {*share_dir.glob("*.*"), Path("/usr/share/zoneinfo/UTC")}
     for name in ("extension", "timezonesets", "tsearch_data"):
         paths |= set((share_dir / name).iterdir())

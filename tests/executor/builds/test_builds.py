@@ -66,6 +66,7 @@ from tests.images.build import (
 )
 from tests.images.busybox import find_busybox
 from tests.images.fake_registry import serve_fake_registry
+from tests.images.libraries import list_libraries
 from tests.images.listing import list_archives
 from tests.images.rate_limited import rate_limited_registry
 from tests.images.registry import PASSWORD, USER, local_registry
@@ -1368,8 +1369,8 @@ class MakeProject:
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def make_image(cluster: ImageCluster) -> None:
-    ldd = await asyncio.to_thread(subprocess.check_output, ["ldd", "/usr/bin/make"], text=True)
-    paths = {word: Path(word) for word in ("/usr/bin/make", *ldd.split()) if word.startswith("/")}
+    make = Path("/usr/bin/make")
+    paths = {str(path): path for path in (make, *list_libraries(make))}
     paths |= {"/bin/sh": find_busybox()}
     files = [LayerFile(name[1:], path.read_bytes(), mode=0o755) for name, path in paths.items()]
     image = build_image([build_layer(files)], {"Env": ["PATH=/bin:/usr/bin"]})

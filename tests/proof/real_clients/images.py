@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import functools
 import re
-import subprocess
 from collections.abc import Iterable
 from pathlib import Path
 
 from tests.images.build import BuiltTestImage, LayerFile, build_image, build_layer
 from tests.images.busybox import find_busybox
+from tests.images.libraries import list_libraries
 from tests.proof.postgres_upgrade import (
     DEBIAN_BIN_DIR,
     DEBIAN_SHARE_DIR,
@@ -108,9 +108,8 @@ def _copy_with_libraries(paths: Iterable[Path]) -> list[LayerFile]:
     """Return the files and the libraries that they load, at the host's paths, and `/tmp`."""
     paths = set(paths)
     binaries = [path for path in paths if path.suffix in ("", ".so", ".5")]
-    linked = subprocess.run(["ldd", *binaries], capture_output=True, text=True, check=False).stdout
     files = [LayerFile("tmp", mode=0o1777, is_directory=True)]
-    for path in paths.union(map(Path, re.findall(r"(/\S+) \(0x", linked))):
+    for path in paths.union(list_libraries(*binaries)):
         # Ship compiled modules, or each start would spend seconds on compiling them.
         compiled = path.suffix == ".py" and [
             *path.parent.glob(f"__pycache__/{path.stem}.*[0-9].pyc")

@@ -12,7 +12,6 @@ import hashlib
 import os
 import re
 import shutil
-import subprocess
 import sys
 import tempfile
 import zipfile
@@ -21,6 +20,7 @@ from pathlib import Path
 
 from tests.images.build import BuiltTestImage, build_image, digest_of
 from tests.images.compile import IMAGE_CACHE_DIR
+from tests.images.libraries import list_libraries
 from tests.images.system_packages import run_package_tool
 
 PIP = "pip==25.2"
@@ -164,8 +164,7 @@ def _copy_libraries(root: Path) -> None:
         *root.glob("usr/local/bin/*"),
         *(root / "usr").rglob("*.so"),
     ]
-    linked = subprocess.run(["ldd", *programs], capture_output=True, text=True, check=False).stdout
-    libraries = set(re.findall(r"(/\S+) \(0x", linked))
+    libraries = map(str, list_libraries(*programs))
     _copy_files(root, [path for path in libraries if not path.startswith(str(root))])
 
 
