@@ -24,11 +24,21 @@ LAST_RELEASE_COMMIT = "1866394f"
 """The only release to which a cluster can go back. Change it whenever a release is recorded."""
 WAY_BACK_FORMAT = OLDEST_PEER_FORMAT
 """The highest format that ordinary work may need, because it goes on during a rolling upgrade."""
+_SYSTEM_CALLS = """
+import os, signal
+from reconciler import linux_syscalls
+os.pidfd_open = lambda pid, _flags=0: linux_syscalls.pidfd_open(pid)
+os.memfd_create, os.MFD_CLOEXEC = lambda name, _flags: linux_syscalls.memfd_create(name), 1
+signal.pidfd_send_signal = linux_syscalls.pidfd_send_signal
+"""
+"""The first release uses these calls, which some builds of Python lack."""
 
 
 def extract_first_release(directory: Path) -> Path:
     """Extract the first release from git history. Skips the test if the commit is missing."""
     tree = extract_release(directory, FIRST_RELEASE_COMMIT)
+    shutil.copy(ROOT / "reconciler/util/linux_syscalls.py", tree / "reconciler")
+    (tree / "reconciler/__init__.py").write_text(_SYSTEM_CALLS)
     if sys.version_info >= (3, 13):  # asyncio would check a socket's path that 0.1.0 has broken
         server = tree / "reconciler/edge/dnsserver.py"
         call = "start_unix_server(self._feed, sock=control"
