@@ -26,7 +26,10 @@ _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
 _LIST_RUNTIME_FILES_SCRIPT = """
 import sys
 sys.modules["ssl"] = None  # as large as all the rest; the page does without
-import encodings.idna, encodings.latin_1, http.server, json, os, re, signal
+import encodings.idna, encodings.latin_1, http.server, json, os, re, signal, socket
+client, connection = socket.socketpair()  # a request loads the modules that are imported lazily
+client.sendall(b"GET / HTTP/1.0\\r\\nHost: hello\\r\\n\\r\\n")
+http.server.BaseHTTPRequestHandler(connection, ("", 0), None)
 modules = {getattr(module, "__file__", None) for module in sys.modules.values()}
 mapped = {line.split(None, 5)[5].strip() for line in open("/proc/self/maps") if "/" in line}
 print(json.dumps(sorted(path for path in modules | mapped if path and os.path.isfile(path)
