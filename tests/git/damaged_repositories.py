@@ -12,6 +12,7 @@ import pytest
 
 from reconciler.git.reader.reader_fork_server import GitForkServer
 from tests.git.push_cluster import PushCluster, UserClone, init_clone
+from tests.support.wait import wait_until
 
 NOTES = random.Random(1).randbytes(20_000).hex()
 """A file that fills most of the first Git pack. Later pushes send its changes as a delta."""
@@ -28,13 +29,16 @@ async def cluster(
 
 @pytest.fixture
 async def app(cluster: PushCluster, tmp_path: Path) -> UserClone:
-    """A clone whose first commit is deployed."""
+    """A clone whose first commit is deployed, and on every replica."""
     await cluster.add_hosted_source("app")
     clone = await init_clone(tmp_path / "app")
     (clone.directory / "notes").write_text(NOTES)
     await clone.commit(web="ok")
     code, output = await clone.git("push", cluster.url("app"), "main")
     assert code == 0, output
+    record = cluster.state.repositories["app"]
+    stores = [cluster.hosts[node].repositories.store for node in record.nodes]
+    await wait_until(lambda: all(store.is_up_to_date(record) for store in stores))
     return clone
 
 
