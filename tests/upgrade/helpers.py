@@ -46,5 +46,6 @@ RELEASES = {
     "0.19.0": 19,
     "0.20.0": 20,
     "0.21.0": 21,
+    "0.22.0": 22,
 }
 """The format version of each release."""

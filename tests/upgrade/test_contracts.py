@@ -76,7 +76,7 @@ def test_api_is_compatible_with_releases(released: JsonObject) -> None:
 
 def test_released_enumerations_have_no_new_values() -> None:
     """The released client rejects a response with a value that it does not know."""
-    released = json.loads(Path(__file__).with_name("0.21.0").joinpath("contracts.json").read_text())
+    released = json.loads(Path(__file__).with_name("0.22.0").joinpath("contracts.json").read_text())
     assert [
         f"{name}.{field}"
         for name, schema, current in pair_schemas(released["api"], CURRENT_CONTRACTS["api"])

@@ -20,7 +20,7 @@ FIRST_RELEASE_COMMIT = "4bf61da"
 """The first version that users ran. Its clusters upgrade by stopping all agents."""
 OLDEST_PEER_COMMIT = "5b6f5b80"
 """The release with `OLDEST_PEER_FORMAT`. Upgrading from it must work without downtime."""
-LAST_RELEASE_COMMIT = "1866394f"
+LAST_RELEASE_COMMIT = "ccaa61c5"
 """The only release to which a cluster can go back. Change it whenever a release is recorded."""
 WAY_BACK_FORMAT = OLDEST_PEER_FORMAT
 """The highest format that ordinary work may need, because it goes on during a rolling upgrade."""
