@@ -28,7 +28,7 @@ from msgspec.structs import force_setattr
 from reconciler.errors import Unprocessable
 from reconciler.version import VERSION
 
-FORMAT = 22
+FORMAT = 23
 """The data format that this version reads and writes. Incremented by each release that extends a
 stored value, a command or an event. The first release, 4bf61da, has format 1.
 """
