@@ -1,6 +1,6 @@
 # Checks each pull request, and each commit on main for `mill git gate prod --checks manifests`.
-# For GitHub, Gitea and Forgejo. The container supplies what their runners may lack: Python 3.11 or newer,
-# and the Node.js that actions need. If an old runner rejects `node24`, use actions/checkout@v4.
+# For GitHub, Gitea and Forgejo. The container supplies what their runners may lack: apt, and the Node.js
+# that actions need. uv fetches Python 3.15. If an old runner rejects `node24`, use actions/checkout@v4.
 name: mill
 on:
   pull_request:
@@ -15,9 +15,8 @@ jobs:
       - name: Install mill
         run: |
           apt-get update -qq && apt-get install -y -qq python3-venv
-          python3 -m venv /opt/mill
-          /opt/mill/bin/pip install git+https://git.example.com/team/mill
-          ln -s /opt/mill/bin/mill /usr/local/bin/
+          python3 -m venv /opt/uv && /opt/uv/bin/pip install uv
+          UV_TOOL_BIN_DIR=/usr/local/bin /opt/uv/bin/uv tool install --python 3.15 git+https://git.example.com/team/mill
       - name: Validate manifests
         run: mill validate -f . && mill fmt --check .
       # Show the plan, if the runner can reach the cluster. The token needs only the `read` role:
