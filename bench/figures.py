@@ -28,13 +28,11 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 import msgspec
 
 from bench.cleanup import treat_termination_as_interrupt
-
-T = TypeVar("T")
 
 ROUNDS_FILE_ENV, TRIAL_ENV = "MILL_BENCH_ROUNDS_FILE", "MILL_BENCH_TRIAL"
 MIN_ROUNDS = 6
@@ -117,7 +115,7 @@ def rounds(budget_s: float = 0.0, *, at_least: int = MIN_ROUNDS) -> Iterator[int
             return
 
 
-def in_turns(number: int, contenders: Sequence[T]) -> list[T]:
+def in_turns[T](number: int, contenders: Sequence[T]) -> list[T]:
     """Return the contenders in their order for a round, so that each is first equally often."""
     first = number % len(contenders)
     return [*contenders[first:], *contenders[:first]]

@@ -13,14 +13,12 @@ from __future__ import annotations
 
 from functools import cache
 from types import NoneType, UnionType
-from typing import Any, Literal, TypeVar, Union, get_args, get_origin
+from typing import Any, Literal, Union, get_args, get_origin
 
 import msgspec
 
-T = TypeVar("T")
 
-
-def decode_response(body: bytes | str, kind: type[T]) -> T:
+def decode_response[T](body: bytes | str, kind: type[T]) -> T:
     """Decode a JSON response as `kind`. Raises msgspec.DecodeError if it does not fit."""
     if not isinstance(kind, UnionType):  # msgspec cannot choose between untagged structs
         try:
@@ -30,7 +28,7 @@ def decode_response(body: bytes | str, kind: type[T]) -> T:
     return convert_response(msgspec.json.decode(body), kind)
 
 
-def convert_response(value: object, kind: type[T]) -> T:
+def convert_response[T](value: object, kind: type[T]) -> T:
     """Convert decoded JSON, such as an event's `data`, by the rules of `decode_response`."""
     converted: T = _convert(value, kind)
     return converted

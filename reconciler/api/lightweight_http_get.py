@@ -71,7 +71,7 @@ def try_get_without_http_library(
                     return _send_get(tls_socket, address, token, target)
         except ConnectionRefusedError:
             continue  # the next node may be up
-        except (OSError, ValueError):  # TLS errors are OSErrors too
+        except OSError, ValueError:  # TLS errors are OSErrors too
             return None
     return None
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing
-from typing import TYPE_CHECKING, Generic, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
 from reconciler.api import lightweight_http_get
-from reconciler.api.calls import BaseCall, Call, R
+from reconciler.api.calls import BaseCall, Call
 from reconciler.cli.contexts import resolve_cluster_context
 from reconciler.cli.options import EXIT_INTERRUPTED
 from reconciler.cli.output import (
@@ -27,10 +27,8 @@ if TYPE_CHECKING:
     from reconciler.api.client import Client
     from reconciler.api.sse import ProgressEventData
 
-T = TypeVar("T")
 
-
-class Reply(NamedTuple, Generic[R]):
+class Reply[R: msgspec.Struct](NamedTuple):
     """A decoded response, and its JSON as the server sent it.
 
     `--json` prints `raw`, which also has the fields that only a newer server knows.
@@ -40,7 +38,7 @@ class Reply(NamedTuple, Generic[R]):
     raw: bytes
 
 
-def send_call(settings: CliSettings, call: Call[R]) -> Reply[R]:
+def send_call[R: msgspec.Struct](settings: CliSettings, call: Call[R]) -> Reply[R]:
     """Send a call to the selected cluster. A read does not import the HTTP library if it can."""
     raw = _try_fast_read(settings, call)
     if raw is None:
@@ -48,12 +46,12 @@ def send_call(settings: CliSettings, call: Call[R]) -> Reply[R]:
     return _decode_reply(call, raw)
 
 
-async def send_call_with(client: Client, call: Call[R]) -> Reply[R]:
+async def send_call_with[R: msgspec.Struct](client: Client, call: Call[R]) -> Reply[R]:
     """Send a call with an open client, for commands that send several."""
     return _decode_reply(call, await client.download(call))
 
 
-def send_call_and_print_result(
+def send_call_and_print_result[R: msgspec.Struct](
     settings: CliSettings, call: Call[R], format_result: Callable[[R], str]
 ) -> R:
     """Send a call that changes something, and print one line made by `format_result`."""
@@ -62,7 +60,9 @@ def send_call_and_print_result(
     return reply.value
 
 
-def send_read_or_stale(settings: CliSettings, call: Call[R]) -> tuple[Reply[R], frozenset[str]]:
+def send_read_or_stale[R: msgspec.Struct](
+    settings: CliSettings, call: Call[R]
+) -> tuple[Reply[R], frozenset[str]]:
     """Send a read, falling back to one node's stale state if quorum is lost. Also returns the names
     of the unresponsive nodes.
     """
@@ -93,7 +93,7 @@ def _try_fast_read(settings: CliSettings, call: BaseCall) -> bytes | None:
     )
 
 
-def _decode_reply(call: Call[R], raw: bytes) -> Reply[R]:
+def _decode_reply[R: msgspec.Struct](call: Call[R], raw: bytes) -> Reply[R]:
     try:
         return Reply(call.decode(raw), raw)
     except msgspec.DecodeError as error:
@@ -103,7 +103,7 @@ def _decode_reply(call: Call[R], raw: bytes) -> Reply[R]:
         ) from error
 
 
-def run_with_client(settings: CliSettings, work: Callable[[Client], Awaitable[T]]) -> T:
+def run_with_client[T](settings: CliSettings, work: Callable[[Client], Awaitable[T]]) -> T:
     """Run `work` with a full API client, which is imported on demand, and return its result."""
     from reconciler.cli import api_session
 
@@ -112,7 +112,7 @@ def run_with_client(settings: CliSettings, work: Callable[[Client], Awaitable[T]
 
 def run_operation_with_progress(
     settings: CliSettings,
-    start: Callable[[Client], AsyncGenerator[ProgressEventData, None]],
+    start: Callable[[Client], AsyncGenerator[ProgressEventData]],
     format_step: Callable[[ProgressEventData], Sequence[str]],
     interrupt_message: str,
 ) -> int:

@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from http import HTTPStatus
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import click
 
@@ -31,7 +31,6 @@ from reconciler.errors import MillError, Unavailable
 if TYPE_CHECKING:
     from reconciler.api.types.rows import NodeRow
 
-T = TypeVar("T")
 
 WAIT_NOTICE_DELAY_S = 1.0
 """How long a request may take before the user is told what it is waiting for."""
@@ -40,12 +39,14 @@ MISSING_ACCESS_HINTS = ("ask an admin for access", "use a token of role")
 """How the hint of a refusal begins if another grant or role would be enough."""
 
 
-def run_with_client(settings: CliSettings, work: Callable[[Client], Awaitable[T]]) -> T:
+def run_with_client[T](settings: CliSettings, work: Callable[[Client], Awaitable[T]]) -> T:
     """Run `work` with a client for the selected cluster, and return its result."""
     return asyncio.run(run_with_client_async(settings, work))
 
 
-async def run_with_client_async(settings: CliSettings, work: Callable[[Client], Awaitable[T]]) -> T:
+async def run_with_client_async[T](
+    settings: CliSettings, work: Callable[[Client], Awaitable[T]]
+) -> T:
     """Run `work` with a client for the selected cluster, inside an existing event loop."""
     cluster = resolve_cluster_context(settings)
     async with _open_client(settings, cluster) as client:
@@ -58,7 +59,7 @@ async def run_with_client_async(settings: CliSettings, work: Callable[[Client], 
                 warn(warning, settings)
 
 
-def read_with_stale_fallback(
+def read_with_stale_fallback[T](
     settings: CliSettings, read: Callable[[Client, bool], Awaitable[T]]
 ) -> tuple[T, frozenset[str]]:
     """Run a read, falling back to one node's local state, with a warning, if there is no quorum.
@@ -81,7 +82,7 @@ def read_with_stale_fallback(
     return asyncio.run(read_or_fall_back())
 
 
-async def _read_stale(
+async def _read_stale[T](
     settings: CliSettings,
     cluster: ClusterContext,
     failure: MillError,
@@ -273,7 +274,7 @@ async def _fetch_node_list(
             Client(responder.addresses, responder.token, responder.ca_pem()) as client,
         ):
             return responder, (await client.call(ListNodes(), stale=True)).nodes
-    except (MillError, TimeoutError):
+    except MillError, TimeoutError:
         return None
 
 

@@ -7,7 +7,7 @@ import time
 from collections.abc import Awaitable, Callable
 from http import HTTPStatus
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -32,8 +32,6 @@ from reconciler.errors import MillError
 if TYPE_CHECKING:
     from reconciler.api.client import Client
 
-T = TypeVar("T")
-F = TypeVar("F", bound=Callable[..., Any])
 
 POLL_INTERVAL_S = 0.25
 LAST_STEP_POLL_INTERVAL_S = 0.05
@@ -88,7 +86,7 @@ _OPTIONS = (
 )
 
 
-def rebuild_options(command: F) -> F:
+def rebuild_options[F: Callable[..., Any]](command: F) -> F:
     """Add the options of a rebuild to a command."""
     for option in reversed(_OPTIONS):
         command = option(command)
@@ -180,7 +178,7 @@ async def _follow(
     return reply
 
 
-async def _retry_without_leader(settings: CliSettings, send: Callable[[], Awaitable[T]]) -> T:
+async def _retry_without_leader[T](settings: CliSettings, send: Callable[[], Awaitable[T]]) -> T:
     """Repeat a request while the cluster elects a leader, or its node restarts."""
     import asyncio
 

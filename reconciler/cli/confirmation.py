@@ -4,18 +4,16 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable
-from typing import TypeVar
 
 import click
 
 from reconciler.cli.settings import CliSettings
 from reconciler.errors import Conflict
 
-_Command = TypeVar("_Command", bound=Callable[..., object])
 _SHOWN_LINES_KEY = "mill.shown_lines"
 
 
-def confirmation_options(command: _Command) -> _Command:
+def confirmation_options[Command: Callable[..., object]](command: Command) -> Command:
     """Add the options `--dry-run` and `--yes` to a command that asks on a terminal."""
     command = click.option("--yes", is_flag=True, help="Do not ask for confirmation")(command)
     return click.option("--dry-run", is_flag=True, help="Only show what would happen")(command)

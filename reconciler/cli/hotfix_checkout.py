@@ -71,7 +71,7 @@ def compare_checkout(
             base = known[0].id if known else head.id
             added = _list_commits(directory, [f"{base}..HEAD"])
             lacking = _list_commits(directory, [f"HEAD..{base}"])
-        except (OSError, subprocess.SubprocessError):
+        except OSError, subprocess.SubprocessError:
             return  # there is no git, no repository or no commit
         yield CheckoutComparison(
             source=source,

@@ -40,7 +40,7 @@ def explain_local_agent_outage(cluster: contexts.ClusterContext) -> MillError | 
             return missing
         config = installation.load_config() if installation.config_path.exists() else None
         pid = find_agent_pid(installation)
-    except (MillError, OSError):
+    except MillError, OSError:
         return None
     requested_addresses = {
         address_to_base_url(address).partition("://")[2] for address in cluster.addresses

@@ -93,5 +93,5 @@ def _has_ready_peer(presence: AgentPresence) -> bool:
     ]
     try:
         return not subprocess.run(command, check=False, timeout=MAX_QUERY_S).returncode
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return False

@@ -96,7 +96,7 @@ class BypassConnectionTracker:
         """Return the container addresses that have open connections, or all if that is unknown."""
         try:
             return {flow.backend for flow in await self._list_connections_to(addresses)}
-        except (MillError, OSError):
+        except MillError, OSError:
             return set(addresses)
 
     async def select_recently_used(self, addresses: Set[str]) -> set[str]:
@@ -114,7 +114,7 @@ class BypassConnectionTracker:
                 if flow.is_active and self._probed_at.get(flow.key, 0.0) < since
             }
             return used | await asyncio.to_thread(self._select_used_by_envoy, addresses - used)
-        except (MillError, OSError):
+        except MillError, OSError:
             return set(addresses)
 
     async def run(self) -> None:

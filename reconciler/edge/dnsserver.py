@@ -175,7 +175,7 @@ class DnsServer:
                         return
                     writer.write(len(wire).to_bytes(2) + wire)
                     await writer.drain()
-        except (OSError, TimeoutError, asyncio.IncompleteReadError):
+        except OSError, TimeoutError, asyncio.IncompleteReadError:
             pass  # the client disconnected or was idle
         finally:
             self._connections -= 1
@@ -190,7 +190,7 @@ class DnsServer:
             while not self._stopped.is_set():
                 self._handle_control_message(await read_frame(reader), writer)
                 await writer.drain()
-        except (OSError, asyncio.IncompleteReadError):
+        except OSError, asyncio.IncompleteReadError:
             pass  # the agent disconnected; keep the zone
         except (ValueError, msgspec.MsgspecError) as error:
             sys.stderr.write(f"invalid message from the agent: {error}\n")

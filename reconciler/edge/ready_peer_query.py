@@ -32,7 +32,7 @@ def is_peer_ready(url: str, ca_file: str) -> bool:
             connection.request("GET", "/readyz")
             response = connection.getresponse()
             body = json.loads(response.read(MAX_RESPONSE_BYTES))
-    except (OSError, http.client.HTTPException, ValueError):
+    except OSError, http.client.HTTPException, ValueError:
         return False
     return response.status == 200 and isinstance(body, dict) and body.get("ingress") is True
 

@@ -10,12 +10,10 @@ from __future__ import annotations
 from collections.abc import Container, Iterable, Mapping, Set
 from itertools import chain, compress, repeat
 from operator import attrgetter
-from typing import TypeVar
 
 from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, TaskRun
 
 _IdsByName = dict[str, tuple[str, ...]]
-_Record = TypeVar("_Record", Allocation, TaskRun)
 
 
 class _IndexedAllocations(dict[str, Allocation]):
@@ -99,12 +97,14 @@ def find_active_alloc_ids_on_node(allocations: Mapping[str, Allocation], node: s
     return {alloc.id for alloc in find_active_allocs_on_node(allocations, node)}
 
 
-def select_by_status(records: Mapping[str, _Record], statuses: Container[str]) -> list[_Record]:
+def select_by_status[Record: (Allocation, TaskRun)](
+    records: Mapping[str, Record], statuses: Container[str]
+) -> list[Record]:
     """Return the allocations or runs that have one of `statuses`, in their order.
 
     The healthy allocations, usually almost all, are examined only if `statuses` includes them.
     """
-    values: Iterable[_Record] = records.values()
+    values: Iterable[Record] = records.values()
     if "healthy" not in statuses and (ids := _find_not_healthy_ids(records)) is not None:
         values = list(map(records.__getitem__, ids))
     return list(compress(values, map(statuses.__contains__, map(attrgetter("status"), values))))

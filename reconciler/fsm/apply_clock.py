@@ -8,7 +8,7 @@ retention. The correction finds the times by their names, and so covers new reco
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -17,8 +17,6 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.apply_helpers import CommandRejectedError, emit_event
 from reconciler.fsm.events import ClusterEventData
 from reconciler.fsm.state import State
-
-T = TypeVar("T")
 
 CLOCK_TOLERANCE_MS = 60_000
 """A stored time may be this far ahead of a clock, because the nodes' clocks differ."""
@@ -113,7 +111,7 @@ def _iter_event_times(value: object) -> Iterator[int]:
             yield from _iter_event_times(item)
 
 
-def _move_times(value: T, move: Callable[[str, int], int]) -> T:
+def _move_times[T](value: T, move: Callable[[str, int], int]) -> T:
     """Return the value with `move` applied to its times. Unchanged parts stay the same objects."""
     result: Any = value
     if isinstance(value, msgspec.Struct):

@@ -4,16 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from itertools import chain, pairwise
-from typing import TypeVar
 
 import msgspec
 
 from reconciler.fsm.events import Data, Event
 from reconciler.fsm.state import EVENT_CHUNK_SIZES, State
 from reconciler.fsm.state_records import Deploy, Node
-
-K = TypeVar("K")
-V = TypeVar("V")
 
 
 class CommandRejectedError(Exception):
@@ -37,14 +33,14 @@ class DuplicateRequest(msgspec.Struct, frozen=True):
     index: int
 
 
-def copy_mapping_with_key(mapping: Mapping[K, V], key: K, value: V) -> dict[K, V]:
+def copy_mapping_with_key[K, V](mapping: Mapping[K, V], key: K, value: V) -> dict[K, V]:
     """Return a copy of `mapping` with `key` set to `value`."""
     updated = dict(mapping)
     updated[key] = value
     return updated
 
 
-def copy_mapping_without_keys(mapping: Mapping[K, V], *keys: K) -> dict[K, V]:
+def copy_mapping_without_keys[K, V](mapping: Mapping[K, V], *keys: K) -> dict[K, V]:
     """Return a copy of `mapping` without `keys`."""
     updated = dict(mapping)
     for key in keys:
@@ -108,7 +104,7 @@ def emit_event(state: State, deploy: str, data: Data) -> State:
     return msgspec.structs.replace(state, events=events, deploy_events=streams)
 
 
-def append_to_chunked_history(
+def append_to_chunked_history[V](
     chunks: tuple[tuple[V, ...], ...], item: V
 ) -> tuple[tuple[V, ...], ...]:
     """Return a chunked list of events with `item` appended, merging full chunks into larger ones.

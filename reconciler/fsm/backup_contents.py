@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
@@ -87,9 +87,6 @@ _NEWER_BACKUP_HINT = "restore it with the version that wrote it, or a newer one"
 Reencrypt = Callable[[str, EncryptedValue], EncryptedText]
 """Encrypts a value with another key. The first argument is the value's associated data."""
 
-_Owned = TypeVar("_Owned", Service, Task, AlarmReceiver, LogExport)
-_Record = TypeVar("_Record", VolumeRecord, CertificateRecord)
-
 
 class BackupContents(VersionedStruct, frozen=True, kw_only=True, rename={"ui_settings": "pages"}):
     """The fields of the state at `index` that `STATE_FIELDS` marks as carried.
@@ -160,12 +157,14 @@ class Dropped(NamedTuple):
 # -- extracting ------------------------------------------------------------------------------------
 
 
-def _without_previews(state: State, records: Mapping[str, _Owned]) -> dict[str, _Owned]:
+def _without_previews[Owned: (Service, Task, AlarmReceiver, LogExport)](
+    state: State, records: Mapping[str, Owned]
+) -> dict[str, Owned]:
     """Omit the records of previews, which are recreated from their branches."""
     return {name: r for name, r in sorted(records.items()) if r.owner not in state.preview_sources}
 
 
-def _keep_carried_fields(record: _Record) -> _Record:
+def _keep_carried_fields[Record: (VolumeRecord, CertificateRecord)](record: Record) -> Record:
     rows = RECORD_FIELDS[type(record)]
     return type(record)(**{name: getattr(record, name) for name, row in rows.items() if not row})
 

@@ -351,7 +351,7 @@ def verify_receipts(
             "signature",
             at=f"line {len(lines) + 1}",
         ) from None
-    except (InvalidSignature, ValueError):
+    except InvalidSignature, ValueError:
         raise InvalidReceiptsError(
             "cannot verify the deploy receipts file: the signature is invalid",
             at=f"line {len(lines) + 1}",

@@ -5,14 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from itertools import chain, compress, filterfalse, repeat
 from operator import is_not
-from typing import TypeVar
 
 from reconciler.fsm.state import State
 
-T = TypeVar("T")
 
-
-def find_changed_and_removed(
+def find_changed_and_removed[T](
     before: Mapping[str, T], after: Mapping[str, T]
 ) -> tuple[list[T], list[T]]:
     """Return the records that are new or changed in `after`, and those that it no longer has.
@@ -22,9 +19,13 @@ def find_changed_and_removed(
     """
     if before is after:
         return [], []
-    differs_at_position = map(is_not, after.values(), chain(before.values(), repeat(None)))
+    differs_at_position = map(
+        is_not, after.values(), chain(before.values(), repeat(None)), strict=False
+    )
     moved = list(compress(after, differs_at_position))
-    keys = list(compress(moved, map(is_not, map(before.get, moved), map(after.get, moved))))
+    keys = list(
+        compress(moved, map(is_not, map(before.get, moved), map(after.get, moved), strict=False))
+    )
     changed = [after[key] for key in keys]
     if len(after) == len(before) + sum(key not in before for key in keys):
         return changed, []

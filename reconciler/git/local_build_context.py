@@ -80,7 +80,7 @@ class BuildContextListing:
         try:
             with open(os.path.join(self._root, name), "rb") as file:
                 data = file.read(MAX_IGNORE_BYTES + 1)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None
         if len(data) > MAX_IGNORE_BYTES:
             raise Unprocessable(

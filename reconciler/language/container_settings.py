@@ -6,7 +6,7 @@ import hashlib
 import posixpath
 import re
 from ipaddress import ip_address
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 
@@ -427,12 +427,9 @@ def attribute_granting_host_access(spec: Workload) -> str:
 # Mounts: volumes, files and tmpfs directories, which must not conflict.
 
 
-_BlockT = TypeVar("_BlockT")
-
-
-def parsed_blocks_of_type(
-    values: dict[str, object], field: str, kind: type[_BlockT]
-) -> list[_BlockT]:
+def parsed_blocks_of_type[BlockT](
+    values: dict[str, object], field: str, kind: type[BlockT]
+) -> list[BlockT]:
     """Return a workload's nested blocks of one type, such as its volumes, skipping those that had
     errors.
 

@@ -17,10 +17,9 @@ from reconciler.language.host_replacement import common_domain, is_at_or_below
 from reconciler.language.read import ManifestReadResult
 from reconciler.language.routes import normalize_host
 from reconciler.language.source_text_and_errors import Problem
-from reconciler.language.spec import EnvironmentAlias, Manifest, Workload
+from reconciler.language.spec import EnvironmentAlias, Manifest, ServiceSpec, TaskSpec, Workload
 from reconciler.language.spec_rewriter import (
     SpecRewriter,
-    WorkloadT,
     omit_production_only_hosts,
     redirects_to_other_host,
 )
@@ -162,7 +161,9 @@ class _EnvironmentSpecRewriter(SpecRewriter):
         environment = self._environment
         return environment_secret_name(name, environment.name, environment.shared_secrets)
 
-    def isolate_workload(self, spec: WorkloadT, original_name: str) -> WorkloadT:
+    def isolate_workload[WorkloadT: (ServiceSpec, TaskSpec)](
+        self, spec: WorkloadT, original_name: str
+    ) -> WorkloadT:
         environment = self._environment.name
         return replace(
             spec,

@@ -31,7 +31,6 @@ from reconciler.language.spec import (
 )
 from reconciler.language.spec_rewriter import (
     SpecRewriter,
-    WorkloadT,
     omit_production_only_hosts,
     problem_at_reference,
     redirects_to_other_host,
@@ -262,7 +261,9 @@ class _PreviewSpecRewriter(SpecRewriter):
             return name
         return environment_secret_name(name, namespace.environment, namespace.shared_secrets)
 
-    def isolate_workload(self, spec: WorkloadT, original_name: str) -> WorkloadT:
+    def isolate_workload[WorkloadT: (ServiceSpec, TaskSpec)](
+        self, spec: WorkloadT, original_name: str
+    ) -> WorkloadT:
         preview = self._namespace.name
         return replace(
             spec,

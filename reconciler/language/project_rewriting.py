@@ -24,10 +24,11 @@ from reconciler.language.spec import (
     Route,
     SecretRef,
     ServiceSpec,
+    TaskSpec,
     Workload,
     referenced_resources,
 )
-from reconciler.language.spec_rewriter import SpecRewriter, WorkloadT
+from reconciler.language.spec_rewriter import SpecRewriter
 from reconciler.language.suffixed_names import MAX_NAME_CHARS, SHORT_HASH_CHARS, suffixed_name
 
 
@@ -149,7 +150,9 @@ class _ProjectSpecRewriter(SpecRewriter):
             project=self._project.name,
         )
 
-    def isolate_workload(self, spec: WorkloadT, original_name: str) -> WorkloadT:
+    def isolate_workload[WorkloadT: (ServiceSpec, TaskSpec)](
+        self, spec: WorkloadT, original_name: str
+    ) -> WorkloadT:
         return replace(
             spec,
             project=ProjectAlias(self._project.name, original_name),
@@ -238,6 +241,8 @@ class _ProjectNameRestorer(_ProjectSpecRewriter):
     def rename_volume(self, name: str) -> str:
         return name if name in self.settings.global_volumes else self._strip(name)
 
-    def isolate_workload(self, spec: WorkloadT, original_name: str) -> WorkloadT:
+    def isolate_workload[WorkloadT: (ServiceSpec, TaskSpec)](
+        self, spec: WorkloadT, original_name: str
+    ) -> WorkloadT:
         is_default = spec.network == project_network_name(self._suffix)
         return replace(spec, network="" if is_default else spec.network.partition(".")[0])

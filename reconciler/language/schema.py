@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Set
 from functools import cache
-from typing import Any, NamedTuple, TypeVar, assert_never
+from typing import Any, NamedTuple, assert_never
 
 import msgspec
 
@@ -28,8 +28,6 @@ from reconciler.language.syntax_tree import (
     SyntaxValue,
 )
 from reconciler.language.value_parsers import InvalidValueError, ValueReader, read_string
-
-_T = TypeVar("_T")
 
 
 class AttributeSchema(NamedTuple):
@@ -195,12 +193,12 @@ def _read_attribute(
     )
 
 
-def read_attribute_value(
+def read_attribute_value[T](
     cursor: ManifestReadCursor,
     attribute: Attribute,
-    read: Callable[[ManifestReadCursor, SyntaxValue], _T],
+    read: Callable[[ManifestReadCursor, SyntaxValue], T],
     example: str,
-) -> _T:
+) -> T:
     """Read an attribute's typed value, adding the attribute's name and a hint to any error."""
     try:
         return read(cursor, attribute.value)

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Mapping
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -37,7 +36,6 @@ from reconciler.language.spec import (
 from reconciler.language.suffixed_names import suffixed_name
 from reconciler.language.value_parsers import normalize_string_template
 
-WorkloadT = TypeVar("WorkloadT", ServiceSpec, TaskSpec)
 _REFERENCE_PLACEHOLDER = "{\ud800}"
 """Stands for a secret or an address while a template is rewritten. UTF-8 text has no surrogate."""
 
@@ -68,7 +66,9 @@ class SpecRewriter(ABC):
         """Return the name of the secret to use in place of the manifest's secret `name`."""
 
     @abstractmethod
-    def isolate_workload(self, spec: WorkloadT, original_name: str) -> WorkloadT:
+    def isolate_workload[WorkloadT: (ServiceSpec, TaskSpec)](
+        self, spec: WorkloadT, original_name: str
+    ) -> WorkloadT:
         """Give a renamed workload its private network and its alias."""
 
     def rename(self, name: str) -> str:
@@ -174,7 +174,7 @@ class SpecRewriter(ABC):
     def _rewrite_command(self, command: tuple[str, ...]) -> tuple[str, ...]:
         return tuple(self._host_replacer.replace(word, is_command=True) for word in command)
 
-    def _rewrite_workload(self, spec: WorkloadT) -> WorkloadT:
+    def _rewrite_workload[WorkloadT: (ServiceSpec, TaskSpec)](self, spec: WorkloadT) -> WorkloadT:
         env = {
             key: EnvVar(key, (LiteralTextPart(text),)) for key, text in self._default_env.items()
         } | {item.key: replace(item, value=self._rewrite_template(item.value)) for item in spec.env}

@@ -107,7 +107,7 @@ class ConnectionAcceptor:
         for _ in range(ACCEPT_BATCH_SIZE):
             try:
                 sock, address = self._sock.accept()
-            except (BlockingIOError, ConnectionError):
+            except BlockingIOError, ConnectionError:
                 return
             except OSError as error:
                 log.warning("door_shut", reason=error.strerror, for_s=ACCEPT_RETRY_DELAY_S)

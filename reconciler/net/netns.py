@@ -21,7 +21,6 @@ import socket
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -37,7 +36,6 @@ _MS_SHARED = 1 << 20
 _MNT_DETACH = 2
 
 _libc = ctypes.CDLL(None, use_errno=True)
-_T = TypeVar("_T")
 
 
 class NetworkSetupError(MillError):
@@ -102,12 +100,12 @@ def bind_mount_current_namespace(path: Path) -> None:
     _mount(str(current), path, _MS_BIND)
 
 
-def run_in_namespace(path: Path, work: Callable[[], _T]) -> _T:
+def run_in_namespace[T](path: Path, work: Callable[[], T]) -> T:
     """Run `work` in a short-lived thread inside the namespace at `path`, and return its result.
     Blocks.
     """
 
-    def enter_and_work() -> _T:
+    def enter_and_work() -> T:
         _enter_namespace(path)
         return work()
 
@@ -237,7 +235,7 @@ def _error_from_errno(failure: str, path: Path) -> NetworkSetupError:
     return NetworkSetupError(f"{failure}: {os.strerror(code)}", at=str(path), hint=hint)
 
 
-def _run_in_new_thread(work: Callable[[], _T]) -> _T:
+def _run_in_new_thread[T](work: Callable[[], T]) -> T:
     with ThreadPoolExecutor(1, thread_name_prefix="netns") as thread:
         return thread.submit(work).result()
 
@@ -248,8 +246,6 @@ COMMAND_TIMEOUT_S = 20.0  # `ip` takes milliseconds, unless a kernel lock is stu
 IPV6_PROC_PATH = Path("/proc/net/if_inet6")
 """Exists in every namespace, unless the kernel lacks IPv6 or was booted with `ipv6.disable=1`."""
 _NO_IPV6_ADDRESS_OPTION = " addrgenmode none"
-
-_Row = TypeVar("_Row")
 
 
 class DeviceMissingError(NetworkSetupError):
@@ -304,9 +300,9 @@ async def run_iproute2_batch(program: str, name: str | None, *lines: str) -> Non
         )
 
 
-async def query_iproute2_json(
-    row_type: type[_Row], program: str, name: str | None, *args: str
-) -> list[_Row]:
+async def query_iproute2_json[Row](
+    row_type: type[Row], program: str, name: str | None, *args: str
+) -> list[Row]:
     """Run `ip` or `bridge` and decode its JSON rows. The fields of `row_type` need defaults,
     because a row can be `{}`.
     """

@@ -5,13 +5,12 @@ from __future__ import annotations
 import socket
 import struct
 from collections.abc import Iterator, Mapping, Sequence
-from typing import TypeAlias
 
 from reconciler.net import netlink
 from reconciler.net.netlink import pack_attribute, pack_message, pack_nested
 from reconciler.net.nftables import record_own_transaction
 
-SetElements: TypeAlias = Mapping[bytes, bytes | str | None]
+type SetElements = Mapping[bytes, bytes | str | None]
 """The elements of a set or map by key, in the kernel's encoding. A value is data, the name of a
 chain to go to, or None in a set.
 """

@@ -363,7 +363,7 @@ class NetworkOverlapMonitor:
         while True:
             try:
                 routes = await list_non_cluster_routes(self._layout.uplink_interface_name)
-            except (MillError, OSError):
+            except MillError, OSError:
                 routes = {}
             warnings = tuple(
                 f"host network {host_network} on {routes[host_network]} overlaps cluster network "

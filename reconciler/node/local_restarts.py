@@ -11,7 +11,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Awaitable, Callable
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 import msgspec
 import structlog
@@ -58,13 +58,11 @@ allocations. In that time it also learns from reachable peers if it was removed.
 POLL_INTERVAL_S = 0.5
 RECOVERY_RETRY_DELAY_S = 30.0
 
-_T = TypeVar("_T")
-
 
 class BlockingCallRunner(Protocol):
     """Runs a blocking function without stalling the event loop, like `asyncio.to_thread`."""
 
-    def __call__(self, function: Callable[[], _T], /) -> Awaitable[_T]: ...
+    def __call__[T](self, function: Callable[[], T], /) -> Awaitable[T]: ...
 
 
 def is_in_service(alloc: Allocation) -> bool:

@@ -130,7 +130,7 @@ class OutsideProbe(msgspec.Struct):
                         await self.resolve_digest(target.name, None)
         except ImagePullError as error:
             return _is_response(error)
-        except (MillError, TimeoutError):
+        except MillError, TimeoutError:
             return False
         return True
 

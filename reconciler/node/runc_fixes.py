@@ -28,7 +28,7 @@ def check_runc(changelog: Path = PACKAGE_CHANGELOG) -> MachineFault | None:
         return None  # no advisory is needed: a node refuses to start without runc
     try:
         output = _read_version_output(program, Path(program).stat().st_ctime_ns)
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         output = ""
     match = re.search(r"runc version ((\d+)\.(\d+)\.(\d+)\S*)", output)
     if match is None:

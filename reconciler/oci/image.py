@@ -10,7 +10,7 @@ import platform
 import re
 from functools import cache
 from pathlib import Path
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import msgspec
 
@@ -282,8 +282,6 @@ _IMAGE_CONFIG_TYPE_RE = re.compile(
     r"application/(octet-stream|json)|"
 )
 
-T = TypeVar("T")
-
 
 class UnusableImageError(Exception):
     """Raised if registry content is not an image that a container can run from. The message gives
@@ -494,7 +492,7 @@ def parse_image_config(body: bytes) -> ParsedImageConfig:
     )
 
 
-def _convert_or_default(value: object, kind: type[T]) -> T:
+def _convert_or_default[T](value: object, kind: type[T]) -> T:
     """Convert a setting that only a warning uses, so an invalid one does not reject the image."""
     try:
         return msgspec.convert(value, kind)
@@ -508,7 +506,7 @@ def _as_argv(value: list[str] | str | None) -> tuple[str, ...]:
     return tuple(value or ())
 
 
-def _decode(kind: type[T], body: bytes) -> T:
+def _decode[T](kind: type[T], body: bytes) -> T:
     try:
         return msgspec.json.decode(body, type=kind)
     except DECODE_ERRORS as error:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import TypeVar
 
 import structlog
 
@@ -20,8 +19,6 @@ MIRROR_LOOKUP_TIMEOUT_S = 5.0
 """The time that the registry and each mirror get to resolve a tag before the next is tried, so
 that all can be reached within the deploy's own limit.
 """
-
-T = TypeVar("T")
 
 
 class MirroredDigest(str):
@@ -88,7 +85,7 @@ class ImageMirrors:
             self._notify(digest.notice)
         return digest
 
-    async def call_with_fallback(
+    async def call_with_fallback[T](
         self,
         call_mirror: Callable[[RegistryClient], Awaitable[T]],
         call_registry: Callable[[], Awaitable[T]],

@@ -28,5 +28,5 @@ def decrypt_age_message(private_key: str, armored_message: str) -> bytes | None:
     identity = pyrage.x25519.Identity.from_str(private_key)
     try:
         return bytes(pyrage.decrypt(armored_message.encode(), [identity]))
-    except (pyrage.DecryptError, OSError):  # damaged armor or payload is an I/O error
+    except pyrage.DecryptError, OSError:  # damaged armor or payload is an I/O error
         return None

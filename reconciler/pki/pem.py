@@ -182,7 +182,7 @@ def _public_key(block: _PemBlock, source: str) -> object:
 def _has_public_key(cert: x509.Certificate, public: object) -> bool:
     try:
         return cert.public_key() == public
-    except (ValueError, UnsupportedAlgorithm):  # an unrelated certificate in the same file
+    except ValueError, UnsupportedAlgorithm:  # an unrelated certificate in the same file
         return False
 
 
@@ -224,7 +224,7 @@ def _reject_must_staple(leaf: x509.Certificate, source: str) -> None:
     """
     try:
         features = leaf.extensions.get_extension_for_class(x509.TLSFeature).value
-    except (x509.ExtensionNotFound, ValueError):
+    except x509.ExtensionNotFound, ValueError:
         return
     if x509.TLSFeatureType.status_request in features:
         raise CertificateError(
@@ -260,7 +260,7 @@ def _find_issuer(
         if other.subject == cert.issuer:
             try:
                 cert.verify_directly_issued_by(other)
-            except (ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm):
+            except ValueError, TypeError, InvalidSignature, UnsupportedAlgorithm:
                 continue
             return other
     return None
@@ -273,7 +273,7 @@ def _intermediate_issuer_name(leaf: x509.Certificate) -> str:
     """
     try:
         access_info = leaf.extensions.get_extension_for_class(x509.AuthorityInformationAccess).value
-    except (x509.ExtensionNotFound, ValueError):
+    except x509.ExtensionNotFound, ValueError:
         return ""
     has_issuer_url = any(
         description.access_method == AuthorityInformationAccessOID.CA_ISSUERS
@@ -289,7 +289,7 @@ def _subject_alt_names(leaf: x509.Certificate) -> tuple[str, ...]:
     """
     try:
         names = leaf.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    except (x509.ExtensionNotFound, ValueError):
+    except x509.ExtensionNotFound, ValueError:
         return ()
     dns_names = [name.lower() for name in names.get_values_for_type(x509.DNSName)]
     return (*dns_names, *map(str, names.get_values_for_type(x509.IPAddress)))

@@ -56,7 +56,7 @@ class TunnelKeyStore(msgspec.Struct, frozen=True):
         """The newest WireGuard key generation that this node has used for sending, or 0 if none."""
         try:
             return int((self.directory / _ACTIVE_GENERATION_FILE).read_text())
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return 0
 
     def set_active_generation(self, generation: int) -> None:

@@ -22,7 +22,6 @@ from reconciler.fsm.state_records import (
     persistent_volumes,
 )
 from reconciler.language.spec import ServiceSpec, TaskSpec, referenced_service_names
-from reconciler.language.spec_rewriter import WorkloadT
 from reconciler.plan.backups import NO_STORE_HINT, NO_STORE_MESSAGE, find_backup
 from reconciler.plan.declared_secrets import secret_versions_for_service_rollback
 from reconciler.plan.diff import DesiredService
@@ -377,7 +376,9 @@ def _restore_task(
     return DesiredTask(spec, fallback.digest, restores_to=task.owner)
 
 
-def _with_image_of(state: State, spec: WorkloadT, revision: Revision) -> WorkloadT:
+def _with_image_of[WorkloadT: (ServiceSpec, TaskSpec)](
+    state: State, spec: WorkloadT, revision: Revision
+) -> WorkloadT:
     other = state.spec_of_revision(revision)
     return replace(spec, image=other.image, build=other.build)
 

@@ -7,7 +7,7 @@ the target's spec in `restored_spec_hash`, and counts as the target's version in
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from ipaddress import collapse_addresses, ip_network
+from ipaddress import IPv4Network, IPv6Network, collapse_addresses, ip_network
 
 import msgspec
 from msgspec.structs import replace
@@ -278,8 +278,8 @@ def _list_addresses(allow: Iterable[str]) -> list[object]:
     """Return a value that is equal for lists that admit the same addresses."""
     networks = [ip_network(text.partition("%")[0]) for text in allow]
     return [
-        *collapse_addresses(network for network in networks if network.version == 4),
-        *collapse_addresses(network for network in networks if network.version == 6),
+        *collapse_addresses(network for network in networks if isinstance(network, IPv4Network)),
+        *collapse_addresses(network for network in networks if isinstance(network, IPv6Network)),
     ]
 
 

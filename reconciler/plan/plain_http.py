@@ -6,8 +6,6 @@ choice, so both it and the redirect begin with a service's first deploy after th
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from msgspec.structs import replace
 
 from reconciler.fsm.state import State
@@ -15,8 +13,6 @@ from reconciler.fsm.state_records import Service
 from reconciler.language.spec import ServiceSpec, Workload
 
 PLAIN_HTTP_FORMAT = 22
-
-_Spec = TypeVar("_Spec", bound=Workload)
 
 
 def can_redirect_logins(state: State, service: Service, spec: ServiceSpec) -> bool:
@@ -31,7 +27,7 @@ def can_redirect_logins(state: State, service: Service, spec: ServiceSpec) -> bo
     )
 
 
-def with_recordable_plain_http(spec: _Spec, state: State) -> _Spec:
+def with_recordable_plain_http[Spec: Workload](spec: Spec, state: State) -> Spec:
     """Return a manifest's spec with `tls = false` only on the routes that may have a login, so that
     other manifests leave the way back to the previous release open.
 

@@ -47,8 +47,6 @@ Would the containers restart? These ignore routes, replicas and whatever else is
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from msgspec.structs import replace
 
 from reconciler.language.spec import (
@@ -60,8 +58,6 @@ from reconciler.language.spec import (
     spec_hash,
     without_cpu_origin,
 )
-
-_Spec = TypeVar("_Spec", bound=Workload)
 
 
 def is_same_declared_spec(spec: Workload, other: Workload | None) -> bool:
@@ -150,7 +146,7 @@ def normalize_spec(spec: Workload) -> Workload:
     )
 
 
-def without_build_inputs(spec: _Spec) -> _Spec:
+def without_build_inputs[Spec: Workload](spec: Spec) -> Spec:
     """Return a copy of a built workload's spec with its `build` and `image` cleared, for callers
     that compare the image digest instead.
 

@@ -5,8 +5,6 @@ Before format 22, standby was the default, and a spec could not record `standby 
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from msgspec.structs import replace
 
 from reconciler.fsm.state import State
@@ -15,8 +13,6 @@ from reconciler.language.spec import ServiceSpec, Workload
 WATCH_DEFAULTS_FORMAT = 22
 """The format of the first release that watches by default, and keeps no standby by default."""
 
-_Spec = TypeVar("_Spec", bound=Workload)
-
 
 def wants_standby(state: State, spec: ServiceSpec) -> bool:
     if state.all_nodes_support_format(WATCH_DEFAULTS_FORMAT):
@@ -24,7 +20,7 @@ def wants_standby(state: State, spec: ServiceSpec) -> bool:
     return spec.standby
 
 
-def with_recordable_standby(spec: _Spec, state: State) -> _Spec:
+def with_recordable_standby[Spec: Workload](spec: Spec, state: State) -> Spec:
     """Return a manifest's spec without its `standby = true` while that is still the default, so
     that the manifest can be deployed during an upgrade.
     """

@@ -13,7 +13,7 @@ import contextlib
 import logging
 import time
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -86,7 +86,6 @@ MAX_PENDING_READS = 16384
 STOP_TRANSFER_TIMEOUT_S = 2.5  # longer than a transfer takes; after it the node stops anyway
 
 _log = logging.getLogger(__name__)
-_T = TypeVar("_T")
 
 
 class RaftReplica:
@@ -447,7 +446,7 @@ async def _call_engine(
     return await _await_with_timeout(timeout_s, future)
 
 
-async def _await_with_timeout(timeout_s: float | None, future: asyncio.Future[_T]) -> _T:
+async def _await_with_timeout[T](timeout_s: float | None, future: asyncio.Future[T]) -> T:
     """Await `future` with a timeout.
 
     Avoids `asyncio.wait_for`, which before Python 3.12 drops a cancellation that coincides with the

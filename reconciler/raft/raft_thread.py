@@ -9,7 +9,7 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 
@@ -37,7 +37,6 @@ STOP_TIMEOUT_S = 10.0  # the Raft thread's last tick may be in the middle of a s
 MAX_WAIT_S = 1.0  # a tick waits for a message or its next deadline, but no longer than this
 
 _log = logging.getLogger(__name__)
-_T = TypeVar("_T")
 
 
 class LockedDisk(Disk, Protocol):
@@ -213,8 +212,8 @@ class RaftThread:
             raft.applied_index,
         )
 
-    def resolve_future(
-        self, future: asyncio.Future[_T], value: _T, error: MillError | None
+    def resolve_future[T](
+        self, future: asyncio.Future[T], value: T, error: MillError | None
     ) -> None:
         """Schedule `future` to be resolved in the event loop, unless it was cancelled meanwhile."""
 

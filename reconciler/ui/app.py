@@ -421,7 +421,7 @@ class WebUiApp:
 
     # -- live page updates -------------------------------------------------------------------------
 
-    def _event_stream_response(self, frames: AsyncGenerator[bytes, None]) -> Response:
+    def _event_stream_response(self, frames: AsyncGenerator[bytes]) -> Response:
         return ClosingStreamingResponse(
             add_keepalive_comments(frames, self._closing, self._heartbeat_s),
             200,
@@ -434,7 +434,7 @@ class WebUiApp:
 
     async def _stream_page_updates(
         self, browser: _BrowserRequest, api: InProcessApiClient | None
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         """Yield the page as a server-sent event each time its content changes."""
         path, index = (browser.request.query_params.get(name, "") for name in ("page", "index"))
         query = {name: browser.request.query_params.get(name, "") for name in VIEW_OPTIONS}

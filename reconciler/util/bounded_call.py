@@ -5,15 +5,12 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
-from typing import Generic, TypeVar
-
-T = TypeVar("T")
 
 MAX_WAIT_S = 0.1
 MAX_RESULT_AGE_S = 30.0
 
 
-class BoundedCall(Generic[T]):
+class BoundedCall[T]:
     """Runs a function in a thread of its own, and never lets the caller wait long for it.
 
     The thread is a daemon, so that it cannot keep the process from exiting.

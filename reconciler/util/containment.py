@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from pathlib import Path
 from types import TracebackType
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 import structlog
@@ -24,7 +24,6 @@ from reconciler.util.clock import Clock
 
 log = structlog.get_logger()
 
-T = TypeVar("T")
 
 MIN_REPEATS = 3
 """A loop, or an item with an ordinary error, is reported after this many failures."""
@@ -168,7 +167,7 @@ class contain:
         return self.has_failed
 
 
-def map_contained(kind: str, names: Iterable[str], build: Callable[[str], T]) -> tuple[T, ...]:
+def map_contained[T](kind: str, names: Iterable[str], build: Callable[[str], T]) -> tuple[T, ...]:
     """Return `build(name)` for each name, without the items that fail."""
     results = []
     for name in names:
@@ -177,14 +176,14 @@ def map_contained(kind: str, names: Iterable[str], build: Callable[[str], T]) ->
     return tuple(results)
 
 
-def call_contained(kind: str, name: str, build: Callable[[], T], fallback: T) -> T:
+def call_contained[T](kind: str, name: str, build: Callable[[], T], fallback: T) -> T:
     """Return the result of `build`, or `fallback` if it fails."""
     with contain(kind, name):
         return build()
     return fallback
 
 
-def list_contained(kind: str, name: str, produce: Callable[[], Iterable[T]]) -> list[T]:
+def list_contained[T](kind: str, name: str, produce: Callable[[], Iterable[T]]) -> list[T]:
     """Return the values that `produce` yields before it fails, if it does."""
     results: list[T] = []
     with contain(kind, name):

@@ -4,15 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Sequence
 from itertools import filterfalse
-from typing import Generic, TypeVar
 
 from reconciler.util.sequence_differences import find_differing_slices
 
-K = TypeVar("K", bound=Hashable)
-V = TypeVar("V")
 
-
-class SweepingCache(Generic[K, V]):
+class SweepingCache[K: Hashable, V]:
     """Caches the results of `compute`, and evicts every key that the latest lookup omitted."""
 
     def __init__(self, compute: Callable[[K], V]) -> None:

@@ -26,7 +26,7 @@ class FrameSource:
             self.queue.put_nowait(item)
             await self.queue.join()
 
-    async def frames(self) -> AsyncGenerator[bytes, None]:
+    async def frames(self) -> AsyncGenerator[bytes]:
         try:
             while True:
                 item = await self.queue.get()

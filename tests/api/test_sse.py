@@ -75,7 +75,7 @@ class FakeEventSource:
     def __init__(self, *items: bytes, forever: bool = False) -> None:
         self.items, self.forever, self.closed = items, forever, False
 
-    async def __call__(self) -> AsyncGenerator[bytes, None]:
+    async def __call__(self) -> AsyncGenerator[bytes]:
         try:
             for item in self.items:
                 yield item

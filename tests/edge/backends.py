@@ -73,7 +73,7 @@ class EchoBackend:
         try:
             while await self._handle_request(reader, writer):
                 pass
-        except (OSError, asyncio.IncompleteReadError):
+        except OSError, asyncio.IncompleteReadError:
             self.disconnected.set()
         finally:
             self._writers.discard(writer)

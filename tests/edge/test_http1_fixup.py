@@ -80,7 +80,7 @@ class CannedResponseServer:
                     writer.write(response[offset : offset + step])
                     await writer.drain()
                     await asyncio.sleep(0)
-        except (OSError, asyncio.IncompleteReadError):
+        except OSError, asyncio.IncompleteReadError:
             writer.close()
 
 
@@ -225,7 +225,7 @@ async def test_ingress_serves_and_warns_if_envoy_cannot_load_the_module(
     async def is_served() -> bool:
         try:
             return await client.request() == (200, web.backend.name)
-        except (OSError, EOFError):
+        except OSError, EOFError:
             return False
         finally:
             client.close()

@@ -196,7 +196,7 @@ async def test_virtual_address_proxies_tcp_to_its_service(
                 await KeepAliveClient(vip, port, "any.thing").request()
             except ConnectionRefusedError:
                 refused = True
-            except (ConnectionResetError, asyncio.IncompleteReadError):
+            except ConnectionResetError, asyncio.IncompleteReadError:
                 await asyncio.sleep(0.01)
 
 

@@ -82,7 +82,7 @@ class Team:
 
         try:
             await eventually(is_shown, WAIT_TIMEOUT_S)
-        except (AssertionError, TimeoutError):
+        except AssertionError, TimeoutError:
             await self.mill(f"git show {source}")
             raise
         finally:

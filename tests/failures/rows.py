@@ -6,13 +6,11 @@ import ast
 import re
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 ROOT = Path(__file__).parents[2]
-Scenario = TypeVar("Scenario")
 
 
-def covers(*_rows: str) -> Callable[[Scenario], Scenario]:
+def covers[Scenario](*_rows: str) -> Callable[[Scenario], Scenario]:
     """Declare that a test checks these rows, each named by the text of its first cell."""
     return lambda scenario: scenario
 

@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable, Collection, Iterator, Mapping
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import httpx
 
@@ -25,7 +25,6 @@ from reconciler.dev.cluster import find_node_pids
 from tests.support.ports import free_base_port
 from tests.support.wait import raise_priority
 
-T = TypeVar("T")
 Row = dict[str, Any]
 HOST = "app.example.com"
 MILL = str(Path(sys.executable).with_name("mill"))
@@ -34,7 +33,7 @@ TIMEOUT_S = 180.0
 POLL_INTERVAL_S = 0.5
 
 
-def wait_for(
+def wait_for[T](
     condition: Callable[[], T], describe: Callable[[], object] = str, timeout_s: float = TIMEOUT_S
 ) -> T:
     """Poll until `condition` returns a true value. A failed request counts as false."""

@@ -70,7 +70,7 @@ def _is_override_file(file: Path) -> bool:
                 "services"
             )
         )
-    except (MillError, IndexError):
+    except MillError, IndexError:
         return False
     return any(
         not {"image", "build", "extends"} & as_mapping(service).entries.keys()

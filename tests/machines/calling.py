@@ -32,7 +32,7 @@ def send_request(
         connection.request(method, path, body, headers)
         response = connection.getresponse()
         return f"{' '.join(response.read().decode().split())} {response.status}"
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return " 0"
     finally:
         connection.close()

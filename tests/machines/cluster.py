@@ -334,7 +334,7 @@ class LabCluster:
                 )
                 response = connection.getresponse()
                 return json.loads(response.read() or b"null"), response.status
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 return None, 0
 
     def responding_allocs(self, number: int, requests: int = 30) -> set[str]:

@@ -370,7 +370,7 @@ def _process_identity(pid: int) -> str | None:
     """Return `PID START` (in ticks since boot, see proc(5)), which is unique despite PID reuse."""
     try:
         stat = Path(f"/proc/{pid}/stat").read_text()
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return None
     return f"{pid} {stat.rpartition(')')[2].split()[19]}"
 

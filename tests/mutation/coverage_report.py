@@ -57,9 +57,6 @@ def main() -> int:
         for node in ast.walk(ast.parse((ROOT / file).read_text())):
             if isinstance(node, ast.Raise) and node.lineno in missing:
                 print(f"never raised: {file}:{node.lineno}", flush=True)
-    if sys.version_info < (3, 12):
-        # https://github.com/python/cpython/issues/106749
-        print("warning: Python 3.11 misses lines that run after a cancellation; use 3.12 or newer")
     percent = measurement.html_report(directory=str(OUTPUT / "html"))
     print(f"all of mill: {percent:.0f} %; see build/coverage/html/index.html")
     return code

@@ -12,7 +12,6 @@ import subprocess
 import sys
 from collections.abc import Awaitable, Callable, Iterator
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 
@@ -35,7 +34,6 @@ pytestmark = [
     pytest.mark.skipif(not shutil.which("iptables-restore"), reason="needs iptables"),
 ]
 
-T = TypeVar("T")
 TAG = f"f{os.getpid() % 10**7}"
 LAYOUT = NodeNetworkLayout(TAG, "node", 1)
 UPLINK = LAYOUT.uplink_interface_name
@@ -87,7 +85,7 @@ class Router:
         argv = ["nsenter", f"--net={self._path(name)}", "sh", "-ec", script]
         return subprocess.run(argv, check=True, stdout=subprocess.PIPE, text=True).stdout
 
-    def call(self, work: Callable[[], Awaitable[T]]) -> T:
+    def call[T](self, work: Callable[[], Awaitable[T]]) -> T:
         async def main() -> T:
             return await work()
 

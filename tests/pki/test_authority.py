@@ -75,7 +75,7 @@ async def send_hello(channel: grpc.aio.Channel, hello: SessionHello) -> object:
     try:
         await call.write(hello)
         return await call.read()
-    except (asyncio.InvalidStateError, grpc.aio.AioRpcError):
+    except asyncio.InvalidStateError, grpc.aio.AioRpcError:
         return await call.code()
 
 

@@ -267,7 +267,7 @@ def try_deploy(cluster: PlanningCluster, manifest, prune: bool, owner: str, buil
     """Deploy a manifest and return its plan, or None if planning rejected it."""
     try:
         return cluster.deploy(*manifest, owner=owner, prune=prune, build=build)
-    except (InsufficientCapacityError, RouteConflictError):
+    except InsufficientCapacityError, RouteConflictError:
         return None
 
 

@@ -14,7 +14,7 @@ import time
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 
@@ -34,8 +34,6 @@ from tests.proof.member import API_PORT, MemberConfig, MemberEvent
 ROOT = Path(__file__).resolve().parents[2]
 TIMEOUT_S = 90.0  # for steps that normally take two seconds: the machine may be busy
 POLL_INTERVAL_S = 0.05
-
-T = TypeVar("T")
 
 
 class FaultableCluster(Protocol):
@@ -237,13 +235,13 @@ async def try_request(
     connection = LabApiConnection(cluster.address(name))
     try:
         return await connection.call(method, path, body, timeout_s)
-    except (RequestNotSentError, NoResponseError):
+    except RequestNotSentError, NoResponseError:
         return None
     finally:
         connection.close()
 
 
-async def poll_until(
+async def poll_until[T](
     poll: Callable[[], Awaitable[T | None]], description: str, timeout_s: float = TIMEOUT_S
 ) -> T:
     """Call `poll` until it returns a value other than None, and return that.

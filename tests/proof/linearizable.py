@@ -13,18 +13,16 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from msgspec.structs import replace
 
 from tests.proof.history import Operation
 
-S = TypeVar("S", bound=Hashable)
-
 MAX_CONFIGURATIONS = 2_000_000  # a few hundred MB; beyond that the search gives up
 
 
-class SequentialModel(Protocol[S]):
+class SequentialModel[S: Hashable](Protocol):
     """The sequential specification of one object."""
 
     @property
@@ -94,7 +92,7 @@ class LinearizabilityResult:
         )
 
 
-def check_linearizable(
+def check_linearizable[S: Hashable](
     history: Iterable[Operation], model: SequentialModel[S], limit: int = MAX_CONFIGURATIONS
 ) -> LinearizabilityResult:
     """Check each key, and return the first failure or else success. Raises SearchLimitError.
@@ -169,7 +167,7 @@ def _resolve_open_operations(key: str, operations: list[Operation]) -> list[Oper
     return resolved
 
 
-class _Search(Generic[S]):
+class _Search[S: Hashable]:
     """The linearization search for one key.
 
     Calls and returns form a doubly linked list in time order. Placing a call unlinks it and its

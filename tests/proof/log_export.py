@@ -138,7 +138,7 @@ async def list_export_alarms(cluster: EndToEndCluster) -> list[str]:
 async def wait_for_alarms(cluster: EndToEndCluster, *patterns: str) -> None:
     async def matches() -> bool:
         alarms = await list_export_alarms(cluster)
-        return len(alarms) == len(patterns) and all(map(re.search, patterns, alarms))
+        return len(alarms) == len(patterns) and all(map(re.search, patterns, alarms, strict=False))
 
     await eventually_ignoring_errors(matches, TIMEOUT_S)
 

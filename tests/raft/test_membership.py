@@ -101,7 +101,7 @@ async def is_committed(cluster: ReplicaCluster, command: bytes) -> bool:
             leader = await cluster.wait_for_leader()
             try:
                 await leader.read_index()
-            except (NotLeaderError, NoQuorumError):
+            except NotLeaderError, NoQuorumError:
                 await asyncio.sleep(0.01)
             else:
                 return command in cluster.machines[leader._settings.me.name].commands

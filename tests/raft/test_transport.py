@@ -59,7 +59,7 @@ class TransportTarget:
                     writer.transport.abort()
         except TimeoutError:  # a subclass of OSError
             return False
-        except (OSError, ssl.SSLError):
+        except OSError, ssl.SSLError:
             return True
 
 

@@ -5,14 +5,12 @@ from __future__ import annotations
 import asyncio
 import contextvars
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from reconciler.executor.leader.rehearsal.simulation_fakes import (
     DeterministicAsyncioTask,
     VirtualTimeEventLoop,
 )
-
-T = TypeVar("T")
 
 EPOCH_S = 1_767_600_000
 MAX_RUN_S = 1_800.0
@@ -33,7 +31,7 @@ class StoryEventLoop(VirtualTimeEventLoop):
     def wall_s(self) -> float:
         return EPOCH_S + self.now_s
 
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine and everything else on the loop, until the coroutine returns."""
         task, deadline_s = self.create_task(work), self.now_s + MAX_RUN_S
         self.run_due_callbacks()
@@ -44,7 +42,7 @@ class StoryEventLoop(VirtualTimeEventLoop):
             self.run_due_callbacks()
         return task.result()
 
-    def start_in(self, process: object, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
+    def start_in[T](self, process: object, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Start a task that, with all tasks that it starts, belongs to `process`."""
         context = contextvars.Context()
         context.run(PROCESS.set, process)
@@ -59,7 +57,9 @@ class StoryEventLoop(VirtualTimeEventLoop):
         """Refuse a client that bypasses the simulated network, such as that of `mill exec`."""
         raise ConnectionRefusedError("the simulated cluster has no sockets")
 
-    def run_in_executor(self, _executor: object, work: Callable[..., T], *arguments: object) -> Any:
+    def run_in_executor[T](
+        self, _executor: object, work: Callable[..., T], *arguments: object
+    ) -> Any:
         """Do a thread's work at once, so that its order is deterministic."""
         future = self.create_future()
         try:
@@ -68,7 +68,7 @@ class StoryEventLoop(VirtualTimeEventLoop):
             future.set_exception(error)
         return future
 
-    def _make_task(
+    def _make_task[T](
         self,
         loop: asyncio.AbstractEventLoop,
         coro: Coroutine[Any, Any, T],

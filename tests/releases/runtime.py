@@ -116,7 +116,7 @@ class OracleRuntime(SimulatedContainerRuntime):
 
     async def run_backup_job(
         self, now_ms: Callable[[], int], request: BackupJobRequest
-    ) -> AsyncGenerator[BackupJobReport, None]:
+    ) -> AsyncGenerator[BackupJobReport]:
         """Report that a backup or restore has succeeded. The volumes have no contents."""
         await asyncio.sleep(OPERATION_DURATION_S)
         if isinstance(request, VolumeRestoreRequest):

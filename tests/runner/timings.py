@@ -59,7 +59,7 @@ def load_timings(root: Path, suite: str = "all") -> dict[str, Timing]:
     try:
         stored = json.loads((root / TIMINGS_FILE.format(suite=suite)).read_text())
         return {test: Timing(**timing) for test, timing in stored.items()}
-    except (OSError, ValueError, TypeError, AttributeError):
+    except OSError, ValueError, TypeError, AttributeError:
         return {}
 
 

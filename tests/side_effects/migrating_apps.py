@@ -147,7 +147,7 @@ class _MigratingRuntime(OracleRuntime):
 
     async def run_backup_job(
         self, now_ms: Callable[[], int], request: Any
-    ) -> AsyncGenerator[BackupJobReport, None]:
+    ) -> AsyncGenerator[BackupJobReport]:
         if isinstance(request, CancelBackupJobRequest):
             yield BackupJobReport(done=True)
         elif isinstance(request, VolumeBackupRequest):

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
-from typing import TypeVar
 
-T = TypeVar("T")
 TEST_EVERY_POINT = bool(os.environ.get("MILL_EVERY_POINT"))
 
 
-def sample_points(points: Sequence[T], stride: int, offset: int = 0) -> Sequence[T]:
+def sample_points[T](points: Sequence[T], stride: int, offset: int = 0) -> Sequence[T]:
     """Return every `stride`-th point. Similar scenarios use different offsets, to cover more points
     together.
     """

@@ -8,7 +8,6 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -39,10 +38,10 @@ def extract_first_release(directory: Path) -> Path:
     tree = extract_release(directory, FIRST_RELEASE_COMMIT)
     shutil.copy(ROOT / "reconciler/util/linux_syscalls.py", tree / "reconciler")
     (tree / "reconciler/__init__.py").write_text(_SYSTEM_CALLS)
-    if sys.version_info >= (3, 13):  # asyncio would check a socket's path that 0.1.0 has broken
-        server = tree / "reconciler/edge/dnsserver.py"
-        call = "start_unix_server(self._feed, sock=control"
-        server.write_text(server.read_text().replace(call, f"{call}, cleanup_socket=False"))
+    # asyncio would check a socket's path that 0.1.0 has broken.
+    server = tree / "reconciler/edge/dnsserver.py"
+    call = "start_unix_server(self._feed, sock=control"
+    server.write_text(server.read_text().replace(call, f"{call}, cleanup_socket=False"))
     return tree
 
 

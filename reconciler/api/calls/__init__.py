@@ -12,17 +12,7 @@ call's annotations.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
-from typing import (
-    TYPE_CHECKING,
-    Annotated,
-    Any,
-    ClassVar,
-    Generic,
-    Literal,
-    Self,
-    TypeVar,
-    get_args,
-)
+from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Literal, Self, get_args
 
 import msgspec
 
@@ -35,8 +25,6 @@ if TYPE_CHECKING:
 
     from reconciler.fsm.state_records import TokenPermission
 
-R = TypeVar("R", bound=msgspec.Struct)
-Context = TypeVar("Context")
 
 Method = Literal["GET", "POST", "PUT", "DELETE"]
 Role = Literal["read", "deploy", "admin"]
@@ -176,14 +164,14 @@ class BaseCall(msgspec.Struct, frozen=True):
         return HttpRequest(route.method, path, query, headers, body or b"")
 
 
-class Binding(msgspec.Struct, Generic[Context], frozen=True):
+class Binding[Context](msgspec.Struct, frozen=True):
     """A call and the server's handler for it."""
 
     call: type[BaseCall]
     handler: Callable[[Context, Any], Awaitable[msgspec.Struct | Response]]
 
 
-class Call(BaseCall, Generic[R], frozen=True):
+class Call[R: msgspec.Struct](BaseCall, frozen=True):
     """A call whose response is `R` as JSON."""
 
     @classmethod
@@ -198,16 +186,18 @@ class Call(BaseCall, Generic[R], frozen=True):
         return decode_response(body, cls.response_type())
 
     @classmethod
-    def handled_by(cls, handler: Callable[[Context, Self], Awaitable[R]]) -> Binding[Context]:
+    def handled_by[Context](
+        cls, handler: Callable[[Context, Self], Awaitable[R]]
+    ) -> Binding[Context]:
         """Pair the call with its handler, so that mypy checks the request and response types."""
         return Binding(cls, handler)
 
 
-class CallOrStream(Call[R], frozen=True):
+class CallOrStream[R: msgspec.Struct](Call[R], frozen=True):
     """A call whose response is either `R` or a stream of events, depending on a parameter."""
 
     @classmethod
-    def handled_by(
+    def handled_by[Context](
         cls, handler: Callable[[Context, Self], Awaitable[R | Response]]
     ) -> Binding[Context]:
         """Pair the call with a handler that returns `R` or the stream."""
@@ -218,14 +208,14 @@ class RawCall(BaseCall, frozen=True):
     """A call whose response is not a JSON struct: a download, a WebSocket or a stream."""
 
     @classmethod
-    def handled_by(
+    def handled_by[Context](
         cls, handler: Callable[[Context, Self], Awaitable[Response]]
     ) -> Binding[Context]:
         """Pair the call with a handler that builds the HTTP response."""
         return Binding(cls, handler)
 
 
-class Stream(RawCall, Generic[R], frozen=True):
+class Stream[R: msgspec.Struct](RawCall, frozen=True):
     """A call whose response is a stream of server-sent events, each with `R` as its data."""
 
     @classmethod

@@ -11,7 +11,6 @@ import hashlib
 import hmac
 import os
 import secrets
-from typing import TypeVar
 
 import msgspec
 
@@ -108,7 +107,6 @@ class PendingSignIn(msgspec.Struct, frozen=True):
 
 
 CookiePayload = BrowserSession | PendingSignIn | SealedLogin
-K = TypeVar("K", BrowserSession, PendingSignIn, SealedLogin)
 ASSOCIATED_DATA: dict[type, bytes] = {
     BrowserSession: b"session",
     PendingSignIn: b"pending",
@@ -137,7 +135,9 @@ class SessionCookieCipher:
         """Decrypt a session cookie. Return None if it is invalid or expired."""
         return self.decrypt_cookie(BrowserSession, text, now_ms)
 
-    def decrypt_cookie(self, kind: type[K], text: str, now_ms: int) -> K | None:
+    def decrypt_cookie[K: (BrowserSession, PendingSignIn, SealedLogin)](
+        self, kind: type[K], text: str, now_ms: int
+    ) -> K | None:
         """Decrypt a cookie of the given type. Return None if it is invalid or expired."""
         if not text or len(text) > MAX_COOKIE_CHARS:
             return None
@@ -148,6 +148,6 @@ class SessionCookieCipher:
                 self._key, data[:NONCE_BYTES], associated_data, data[NONCE_BYTES:]
             )
             payload = msgspec.msgpack.decode(plaintext or b"", type=kind)
-        except (ValueError, msgspec.MsgspecError):
+        except ValueError, msgspec.MsgspecError:
             return None
         return payload if now_ms < payload.until_ms else None

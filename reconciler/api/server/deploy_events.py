@@ -35,9 +35,7 @@ from reconciler.plan.releases.roll_forwards import describe_roll_forwards
 DEPLOY_HEADER = "mill-deploy"
 
 
-async def follow_deploy_events(
-    ledger: Ledger, deploy_id: str, after: int
-) -> AsyncGenerator[Event, None]:
+async def follow_deploy_events(ledger: Ledger, deploy_id: str, after: int) -> AsyncGenerator[Event]:
     """Yield a deploy's events after log index `after`, as they occur, until the terminal one.
 
     Event streams are level-triggered: they send whatever is new in the latest state and wait for
@@ -73,9 +71,9 @@ async def _add_result_of_roll_forwards(
 
 async def follow_deploy_with_progress(
     backend: ApiServerDependencies, deploy_id: str, after: int
-) -> AsyncGenerator[Event | BuildOutputEvent | PullUpdate, None]:
+) -> AsyncGenerator[Event | BuildOutputEvent | PullUpdate]:
     """Yield a deploy's events from the Raft log, plus its build output and pull progress."""
-    events: AsyncGenerator[Event | BuildOutputEvent, None] = follow_deploy_events(
+    events: AsyncGenerator[Event | BuildOutputEvent] = follow_deploy_events(
         backend.ledger, deploy_id, after
     )
     if backend.build_lines:
@@ -97,7 +95,7 @@ async def follow_deploy_with_progress(
 
 async def _follow_pulls(
     backend: ApiServerDependencies, deploy_id: str
-) -> AsyncGenerator[PullUpdate, None]:
+) -> AsyncGenerator[PullUpdate]:
     """Yield the progress of a deploy's pulls. A follower requests it from the current leader."""
     ledger = backend.ledger
     while (deploy := ledger.state.deploys.get(deploy_id)) and not deploy.pulls_done:

@@ -17,8 +17,8 @@ MAX_BATCH_BYTES = 1 << 20
 
 
 async def batch_frames(
-    frames: AsyncGenerator[bytes, None], interval_s: float = BATCH_INTERVAL_S
-) -> AsyncGenerator[bytes, None]:
+    frames: AsyncGenerator[bytes], interval_s: float = BATCH_INTERVAL_S
+) -> AsyncGenerator[bytes]:
     """Yield the concatenated frames at most once per `interval_s`.
 
     A frame that follows a pause is not delayed, and neither are the last ones of the stream.

@@ -6,7 +6,7 @@ import asyncio
 import socket
 import string
 from collections.abc import AsyncGenerator, AsyncIterator, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import quote
 
 import httpx
@@ -23,7 +23,6 @@ from reconciler.api.sse import add_keepalive_comments
 from reconciler.api.tls import create_client_tls_context
 
 log = structlog.get_logger()
-T = TypeVar("T")
 
 FORWARDED_HEADER = "mill-forwarded"
 """The header that names the forwarding node. A request that has it is never forwarded again."""
@@ -152,7 +151,7 @@ class LeaderForwarder:
             raise _unknown_outcome_error(endpoint) from error
         return await self._relay(endpoint, response, target_leader)
 
-    async def _await_while_leader(
+    async def _await_while_leader[T](
         self, target_leader: str | None, work: Coroutine[Any, Any, T]
     ) -> T:
         """Return the result of `work`, a request to `target_leader`.
@@ -242,7 +241,7 @@ class LeaderForwarder:
 
     async def _iter_stream_chunks(
         self, response: httpx.Response, target_leader: str | None
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         chunks = response.aiter_raw()
         try:
             while True:

@@ -94,14 +94,14 @@ async def iter_body_chunks(request: Request) -> AsyncIterator[bytes]:
 
 
 async def read_first_chunk_before_responding(
-    chunks: AsyncGenerator[bytes, None],
-) -> AsyncGenerator[bytes, None]:
+    chunks: AsyncGenerator[bytes],
+) -> AsyncGenerator[bytes]:
     """Wait for the first chunk and return the complete stream, so that errors are raised before the
     response starts.
     """
     first = await anext(chunks, b"")
 
-    async def all_chunks() -> AsyncGenerator[bytes, None]:
+    async def all_chunks() -> AsyncGenerator[bytes]:
         async with contextlib.aclosing(chunks):
             yield first
             async for chunk in chunks:

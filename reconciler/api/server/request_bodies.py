@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator
-from typing import TypeVar
 
 import msgspec
 from python_multipart.multipart import parse_options_header
@@ -17,7 +16,6 @@ from reconciler.api.server.error_responses import BodyTooLargeError, Unsupported
 from reconciler.api.types.rows import ManifestFilesRequest
 from reconciler.errors import Malformed, Unprocessable
 
-T = TypeVar("T")
 MAX_PAUSE_REASON_CHARS = 200
 
 
@@ -63,7 +61,7 @@ async def read_body(request: Request, max_bytes: int = MAX_BODY_BYTES) -> bytes:
     return bytes(body)
 
 
-def decode_json(headers: Headers, body: bytes, kind: type[T]) -> T:
+def decode_json[T](headers: Headers, body: bytes, kind: type[T]) -> T:
     """Decode a JSON body as `kind`. Raises Malformed for invalid JSON, and Unprocessable for a
     schema mismatch.
     """
@@ -137,7 +135,7 @@ def _describe_json_error(error: Exception) -> str:
 
 
 async def _parse_multipart(headers: Headers, body: bytes) -> dict[str, bytes]:
-    async def stream_body() -> AsyncGenerator[bytes, None]:
+    async def stream_body() -> AsyncGenerator[bytes]:
         yield body
 
     _check_closing_delimiter(headers, body)

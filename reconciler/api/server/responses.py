@@ -8,7 +8,6 @@ import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 from functools import partial
-from typing import TypeVar
 
 import msgspec
 from msgspec import UNSET, UnsetType
@@ -21,8 +20,6 @@ from reconciler.api.sse import add_keepalive_comments, encode_sse_event
 from reconciler.errors import MillError, Unavailable
 from reconciler.executor.requests import BackupJobProgress, NodeDrainProgress, VolumeMoveProgress
 from reconciler.util.clock import format_rfc3339 as format_rfc3339  # noqa: PLC0414  # re-exported
-
-StepT = TypeVar("StepT", NodeDrainProgress, VolumeMoveProgress, BackupJobProgress)
 
 EVENT_STREAM_MEDIA_TYPE = "text/event-stream"
 _STREAM_HEADERS = {
@@ -53,7 +50,7 @@ def stale_read_response_field(ctx: RequestContext) -> bool | UnsetType:
 
 def event_stream_response(
     ctx: RequestContext,
-    frames: AsyncGenerator[bytes, None],
+    frames: AsyncGenerator[bytes],
     headers: Mapping[str, str] | None = None,
     release: Callable[[], Awaitable[None]] | None = None,
 ) -> Response:
@@ -80,7 +77,7 @@ def event_stream_response(
     )
 
 
-def job_progress_stream_response(
+def job_progress_stream_response[StepT: (NodeDrainProgress, VolumeMoveProgress, BackupJobProgress)](
     ctx: RequestContext, steps: AsyncIterator[StepT], first: StepT | None = None
 ) -> Response:
     """Return an event stream of a job's progress steps.
@@ -91,9 +88,9 @@ def job_progress_stream_response(
     return event_stream_response(ctx, encode_progress_events(steps, first))
 
 
-async def encode_progress_events(
+async def encode_progress_events[StepT: (NodeDrainProgress, VolumeMoveProgress, BackupJobProgress)](
     steps: AsyncIterator[StepT], first: StepT | None
-) -> AsyncGenerator[bytes, None]:
+) -> AsyncGenerator[bytes]:
     """Encode the progress steps of a drain, volume move or backup job as server-sent events.
 
     Unless it is interrupted, the stream ends with one `done` or `failed` event.
@@ -135,11 +132,11 @@ class ClosingStreamingResponse(StreamingResponse):
     `release` is called even if the client disconnects before the first chunk.
     """
 
-    body_iterator: AsyncGenerator[bytes, None]
+    body_iterator: AsyncGenerator[bytes]
 
     def __init__(
         self,
-        frames: AsyncGenerator[bytes, None],
+        frames: AsyncGenerator[bytes],
         status: int,
         headers: Mapping[str, str],
         release: Callable[[], Awaitable[None]] | None = None,

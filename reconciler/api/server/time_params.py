@@ -25,7 +25,7 @@ def parse_time_param(text: str, now_ms: int, parameter: str = "since") -> str:
         parsed = datetime.fromisoformat(text)
         if parsed.tzinfo is not None:
             return parsed.astimezone(UTC).strftime("%Y-%m-%dT%H:%M:%S.%f")
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         pass
     raise InvalidQueryError(
         f"invalid value for {parameter}: {text[:40]!r}",

@@ -127,7 +127,7 @@ class EmbeddedUvicornServer(Server):
         await self._stop_requested.wait()
 
     @contextlib.contextmanager
-    def capture_signals(self) -> Generator[None, None, None]:
+    def capture_signals(self) -> Generator[None]:
         """Do not install signal handlers; the node has its own."""
         yield
 

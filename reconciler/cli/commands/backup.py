@@ -118,7 +118,7 @@ def _parse_backup_header(data: bytes) -> tuple[str, int, tuple[str, ...], tuple[
             tuple(map(str, header.get("without", ()))),
             tuple(map(str, header.get("without_image", ()))),
         )
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         raise Malformed(
             "the file is not a cluster backup", hint="create one with: mill backup FILE"
         ) from None

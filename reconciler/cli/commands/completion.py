@@ -6,7 +6,7 @@ import click
 import msgspec
 
 from reconciler.api import lightweight_http_get
-from reconciler.api.calls import Call, R
+from reconciler.api.calls import Call
 from reconciler.cli import contexts
 from reconciler.cli.options import MillCommand
 from reconciler.cli.settings import CliSettings
@@ -56,7 +56,7 @@ def complete_node_names(context: click.Context, _param: click.Parameter, prefix:
     return [row.name for row in response.nodes if row.name.startswith(prefix)] if response else []
 
 
-def _try_read(context: click.Context, call: Call[R]) -> R | None:
+def _try_read[R: msgspec.Struct](context: click.Context, call: Call[R]) -> R | None:
     """Send a read for shell completion.
 
     Does not retry, and returns None on failure, because an error message would garble the prompt.
@@ -67,5 +67,5 @@ def _try_read(context: click.Context, call: Call[R]) -> R | None:
             cluster.addresses, cluster.token, cluster.ca_pem(), call.to_http(stale=True).target
         )
         return call.decode(raw) if raw else None
-    except (MillError, msgspec.DecodeError):
+    except MillError, msgspec.DecodeError:
         return None

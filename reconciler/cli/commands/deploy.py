@@ -35,7 +35,6 @@ from reconciler.cli.hotfix_checkout import compare_checkout, fetch_hotfix_base, 
 from reconciler.cli.manifest_files import read_manifest_files
 from reconciler.cli.options import (
     EXIT_INTERRUPTED,
-    F,
     MillCommand,
     allow_unsafe_option,
     pass_settings,
@@ -65,14 +64,14 @@ if TYPE_CHECKING:
     from reconciler.api.types.rows import DeployRecord
     from reconciler.executor.leader.rehearsal.simulation_report import RehearsalReport
 
-    DeployEventStream = AsyncGenerator[DeployEvent, None]
+    DeployEventStream = AsyncGenerator[DeployEvent]
 
 
 CLEAR_LINE = "\r\x1b[K"
 """Terminal escape sequence that erases the current line, so the next text replaces it."""
 
 
-def _manifest_options(command: F) -> F:
+def _manifest_options[F: Callable[..., Any]](command: F) -> F:
     for option in reversed(
         (
             manifests.add_manifest_path_options,
@@ -729,7 +728,7 @@ async def _print_deploy_events(
 
 async def iter_deploy_events_with_formatted_text(
     client: Client, stream: DeployEventStream, transcript: DeployProgressFormatter
-) -> AsyncGenerator[tuple[DeployEvent, list[str]], None]:
+) -> AsyncGenerator[tuple[DeployEvent, list[str]]]:
     """Yield each deploy event together with the lines of text that describe it to the user."""
     async with contextlib.aclosing(stream) as events:
         async for event in events:

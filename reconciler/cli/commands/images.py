@@ -18,7 +18,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path, PurePosixPath
-from typing import IO, TYPE_CHECKING, TypeVar
+from typing import IO, TYPE_CHECKING
 
 import click
 import msgspec
@@ -455,9 +455,6 @@ _INDEX_MEDIA_TYPES = (
 )
 
 
-T = TypeVar("T")
-
-
 class _DockerEntry(msgspec.Struct, frozen=True, rename="pascal"):
     """An image in Docker's `manifest.json`."""
 
@@ -531,7 +528,7 @@ class ImageArchive:
                 file = (self.path / name).open("rb")
             else:
                 file = self._tar.extractfile(name)
-        except (KeyError, FileNotFoundError, IsADirectoryError):
+        except KeyError, FileNotFoundError, IsADirectoryError:
             pass
         except tarfile.TarError as error:
             raise InvalidImageArchiveError(
@@ -701,7 +698,7 @@ def _blob_path(digest: str) -> str:
     return f"blobs/{digest.replace(':', '/')}"
 
 
-def _select_image(
+def _select_image[T](
     archive: ImageArchive, candidates: list[tuple[T, str]], requested_name: str
 ) -> tuple[T, str]:
     if not candidates:
@@ -725,7 +722,7 @@ def _select_image(
     return candidates[0]
 
 
-def _read_json(archive: ImageArchive, name: str, kind: type[T]) -> T:
+def _read_json[T](archive: ImageArchive, name: str, kind: type[T]) -> T:
     try:
         return msgspec.json.decode(archive.read_metadata_file(name), type=kind)
     except (msgspec.DecodeError, UnicodeDecodeError) as error:

@@ -12,9 +12,10 @@ from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 import click
+import msgspec
 
 from reconciler.api.address import API_PORT, address_to_base_url, is_loopback, parse_host
-from reconciler.api.calls import Call, R
+from reconciler.api.calls import Call
 from reconciler.api.calls.cluster import ShowStatus
 from reconciler.api.calls.login import RedeemLoginCode
 from reconciler.api.calls.tokens import ShowCallerToken
@@ -180,7 +181,7 @@ def _parse_web_ui_url(text: str) -> str:
     try:
         url = urlsplit(address_to_base_url(text))
         base = validate_node_address(f"{url.scheme}://{url.netloc.lower()}")
-    except (ValueError, Malformed):
+    except ValueError, Malformed:
         raise error from None
     host = parse_host(base)
     is_unencrypted = url.scheme == "http" and not is_loopback(host)
@@ -257,7 +258,7 @@ def _fetch_cluster_ca(credentials: LoginCode) -> str:
     raise failure
 
 
-def _send_call(cluster: ClusterContext, call: Call[R]) -> R:
+def _send_call[R: msgspec.Struct](cluster: ClusterContext, call: Call[R]) -> R:
     """Send a call to a cluster that has no saved context yet."""
     import asyncio
 

@@ -9,9 +9,9 @@ import posixpath
 import re
 import sys
 import tempfile
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -23,7 +23,7 @@ from reconciler.cli.manifest_files import (
     read_manifest_stream,
 )
 from reconciler.cli.manifest_tree import read_manifest_tree
-from reconciler.cli.options import F, MillCommand, pass_settings
+from reconciler.cli.options import MillCommand, pass_settings
 from reconciler.cli.output import (
     EXIT_INVALID,
     ManifestRejectedError,
@@ -56,7 +56,7 @@ MAX_OMITTED_MANIFESTS = 20
 _CLUSTER_BLOCK_RE = re.compile(rb"\bcluster\s*[{/]")
 
 
-def add_manifest_path_options(command: F) -> F:
+def add_manifest_path_options[F: Callable[..., Any]](command: F) -> F:
     """Decorate a click command so that it accepts manifest paths, both as positional arguments and
     as -f options.
 

@@ -13,7 +13,7 @@ import sys
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import aclosing
 from itertools import count
-from typing import TYPE_CHECKING, Annotated, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any
 
 import click
 import msgspec
@@ -61,10 +61,7 @@ SERVER_INSTRUCTIONS = (
 )
 
 
-A = TypeVar("A", bound=msgspec.Struct)
-
-
-class McpTool(msgspec.Struct, Generic[A], frozen=True):
+class McpTool[A: msgspec.Struct](msgspec.Struct, frozen=True):
     """An MCP tool that an AI assistant can call to query the cluster or to start a deploy.
 
     Either `query` or `start_deploy` is set. Both receive the arguments as an instance of
@@ -356,7 +353,7 @@ async def _is_read_only_token(settings: CliSettings) -> bool:
     return response.role == "read"
 
 
-def _describe_tool(name: str, tool: McpTool[A]) -> Described:
+def _describe_tool[A: msgspec.Struct](name: str, tool: McpTool[A]) -> Described:
     from mcp_types import Tool as Described
     from mcp_types import ToolAnnotations
 
@@ -377,7 +374,7 @@ def _describe_tool(name: str, tool: McpTool[A]) -> Described:
     )
 
 
-async def _call_tool(
+async def _call_tool[A: msgspec.Struct](
     settings: CliSettings,
     tool: McpTool[A],
     arguments: Mapping[str, object],
@@ -399,7 +396,7 @@ async def _call_tool(
     return encode_json_within_size_limit(response), succeeded
 
 
-async def _run_tool(
+async def _run_tool[A: msgspec.Struct](
     client: Client, tool: McpTool[A], args: A, report_progress: ReportProgress
 ) -> tuple[dict[str, object], bool]:
     """Run an MCP tool, and return the JSON object that the server sent and whether it succeeded.

@@ -57,7 +57,7 @@ class LocalProjectDirectory:
             if file is None or not self.has_file(path):
                 return None
             text = decode_text(file.read_bytes())
-        except (OSError, InvalidTextError):
+        except OSError, InvalidTextError:
             return None
         return None if "\0" in text else text
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import click
 from msgspec import UNSET, UnsetType
@@ -34,8 +34,6 @@ from reconciler.errors import Conflict, MillError
 
 if TYPE_CHECKING:
     from reconciler.api.types.sources import GitSourceResponse, SourceRow
-
-T = TypeVar("T")
 
 
 @click.command("gate", cls=MillCommand)
@@ -164,7 +162,7 @@ def _print_reported_checks(settings: CliSettings, source: SourceRow) -> None:
         print_lines([f"the forge reports no checks for {checks.commit[:7]}"])
 
 
-def _choose_gate(gate: str, value: T | None, is_turned_off: bool, off_value: T) -> T | UnsetType:
+def _choose_gate[T](gate: str, value: T | None, is_turned_off: bool, off_value: T) -> T | UnsetType:
     """Return a gate's new setting from `--GATE` and `--no-GATE`, or UNSET if neither was given."""
     if value is None:
         return off_value if is_turned_off else UNSET

@@ -241,7 +241,7 @@ def _read_secret_value(name: str, settings: CliSettings) -> str:
         )
     try:
         value, stripped = parse_value_file(data)
-    except (InvalidTextError, UnicodeDecodeError):
+    except InvalidTextError, UnicodeDecodeError:
         raise Malformed(
             "cannot set the secret: the value is not valid UTF-8",
             hint="encode it first, for example with base64",

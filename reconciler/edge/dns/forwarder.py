@@ -126,7 +126,7 @@ class DnsForwarder:
         self._in_flight += 1
         try:
             return await (_query_tcp if tcp else _query_udp)(server, query)
-        except (OSError, asyncio.IncompleteReadError):
+        except OSError, asyncio.IncompleteReadError:
             return None
         finally:
             self._in_flight -= 1

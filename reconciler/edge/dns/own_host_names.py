@@ -33,7 +33,7 @@ def remove_own_loopback_records(response: bytes) -> bytes | None:
         return None  # avoids parsing nearly all responses
     try:
         message = dns.message.from_wire(response, one_rr_per_rrset=True)
-    except (dns.exception.DNSException, ValueError):
+    except dns.exception.DNSException, ValueError:
         return None
     own_names = _read_own_names()
     kept = [rrset for rrset in message.answer if not _is_own_loopback(rrset, own_names)]

@@ -263,7 +263,7 @@ class DnsProcess:
                     hello = msgspec.msgpack.decode(
                         await read_frame(reader), type=DnsControlHandshake
                     )
-            except (OSError, TimeoutError, asyncio.IncompleteReadError):
+            except OSError, TimeoutError, asyncio.IncompleteReadError:
                 if self._starting.locked():  # a process is already starting
                     await asyncio.sleep(RETRY_DELAY_S)
                 else:

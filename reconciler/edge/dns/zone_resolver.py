@@ -151,7 +151,7 @@ class ZoneResolver:
             return _error_response(wire, dns.rcode.NOTIMP)
         try:
             query = dns.message.from_wire(wire)
-        except (dns.exception.DNSException, ValueError):
+        except dns.exception.DNSException, ValueError:
             return _error_response(wire, dns.rcode.FORMERR)
         if len(query.question) != 1:
             return _error_response(wire, dns.rcode.FORMERR)

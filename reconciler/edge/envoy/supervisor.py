@@ -378,7 +378,7 @@ class EnvoySupervisor:
     def _load_index(self) -> int:
         try:
             return int(self._index_path.read_text())
-        except (FileNotFoundError, ValueError):
+        except FileNotFoundError, ValueError:
             return 0
 
 

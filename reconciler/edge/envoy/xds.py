@@ -108,7 +108,7 @@ class _Subscription(msgspec.Struct):
     def find_stale_names(self, desired: Mapping[str, SerializedXdsResource]) -> tuple[str, ...]:
         """Return the names of the subscribed resources that must be sent."""
         if desired is not self.compared:
-            is_new = map(is_not, map(self.compared.get, desired), desired.values())
+            is_new = map(is_not, map(self.compared.get, desired), desired.values(), strict=False)
             self.candidates.update(itertools.compress(desired, is_new))
             self.compared = desired
         self.candidates = {

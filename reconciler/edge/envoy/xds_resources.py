@@ -132,7 +132,9 @@ class _UpstreamResources:
         """Return the CDS and EDS resources, given the protocols and ports that routes use."""
         self._outdated_services.update(
             self._targets.keys() - targets.keys(),
-            compress(targets, map(ne, targets.values(), map(self._targets.get, targets))),
+            compress(
+                targets, map(ne, targets.values(), map(self._targets.get, targets), strict=False)
+            ),
         )
         self._targets = targets
         for service in self._outdated_services:

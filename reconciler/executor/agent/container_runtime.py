@@ -659,7 +659,7 @@ class NodeContainerRuntime:
                 )
             )
 
-    async def read_logs(self, request: LogRequest) -> AsyncGenerator[bytes, None]:
+    async def read_logs(self, request: LogRequest) -> AsyncGenerator[bytes]:
         """Yield the requested tail of an allocation's log in blocks, then new lines
         if following.
         """

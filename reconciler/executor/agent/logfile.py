@@ -412,7 +412,7 @@ def read_container_restart_times(directory: Path) -> list[str]:
     """
     try:
         timestamps = (directory / RUNS_FILE).read_text().split("\n")
-    except (OSError, UnicodeDecodeError):
+    except OSError, UnicodeDecodeError:
         return []
     return (
         timestamps
@@ -470,7 +470,7 @@ def read_removed_position(directory: Path) -> LogPosition:
     """Return the position up to which rotation has removed a log's lines."""
     try:
         return msgspec.json.decode((directory / REMOVED_FILE).read_bytes(), type=LogPosition)
-    except (OSError, msgspec.DecodeError, UnicodeDecodeError):
+    except OSError, msgspec.DecodeError, UnicodeDecodeError:
         return LogPosition()
 
 

@@ -323,7 +323,7 @@ class LogStore:
         grep: str = "",
         lines_before: int = 0,
         lines_after: int = 0,
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         """Yield raw blocks of the lines after `after`; with `follow`, continue until the log ends.
 
         A log ends when its allocation is detached or removed, or if it was never attached. Raises

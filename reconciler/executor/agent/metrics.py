@@ -501,7 +501,7 @@ def read_machine_usage(directory: Path) -> MachineUsage | None:
         meminfo = dict(_MEMINFO_RE.findall(read_kernel_file("/proc/meminfo")))
         total = int(meminfo["Total"]) * 1024
         free = int(meminfo["Available"]) * 1024
-    except (OSError, KeyError, ValueError):
+    except OSError, KeyError, ValueError:
         return None
     return MachineUsage(
         disk_bytes=disk.total, disk_free_bytes=disk.free, memory_bytes=total, memory_free_bytes=free

@@ -64,7 +64,7 @@ class RescueRpcServer(msgspec.Struct, frozen=True):
             DELETE_RESCUE_RPC: self._delete,
         }
 
-    async def _send(self, request: SendVolumeRequest) -> AsyncGenerator[VolumeChunk, None]:
+    async def _send(self, request: SendVolumeRequest) -> AsyncGenerator[VolumeChunk]:
         with self.volumes.rescues.read(request.folder) as directory:
             packer = TarPacker(directory)
             async with contextlib.aclosing(packer.iter_chunks()) as chunks:

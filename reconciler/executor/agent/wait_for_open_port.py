@@ -39,7 +39,7 @@ async def wait_for_open_port(target: ProbeTarget, age_s: float, probe_delay_s: f
                     return False
                 interval_s = max(MIN_POLL_INTERVAL_S, age_s * POLL_INTERVAL_PER_AGE)
                 await asyncio.sleep(min(interval_s, probe_age_s - age_s))
-    except (MillError, OSError):
+    except MillError, OSError:
         pass  # the probe will meet the same error, and report it
     return True
 

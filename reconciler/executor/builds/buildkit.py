@@ -28,7 +28,7 @@ from collections.abc import (
     Mapping,
 )
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import unquote_to_bytes
 
 import grpc
@@ -142,7 +142,6 @@ _ERROR_CONTEXT_LINES = 50
 _PRIVATE_KEY_RE = re.compile(r"-----BEGIN [A-Z ]*PRIVATE KEY-----")
 
 OutputCallback = Callable[[str], None]
-T = TypeVar("T")
 
 
 class BuildJob(msgspec.Struct, frozen=True):
@@ -412,7 +411,7 @@ def _step_error(message: str, output: Collection[str], args: Iterable[str]) -> B
 @contextlib.asynccontextmanager
 async def _open_session(
     control: grpc.aio.Channel, job: BuildJob, stack: contextlib.AsyncExitStack
-) -> AsyncGenerator[str, None]:
+) -> AsyncGenerator[str]:
     """Serve a BuildKit session for the duration of the block, and yield its ID."""
     name = secrets.token_hex(12)
     server = grpc.aio.server(options=_GRPC_OPTIONS)
@@ -783,7 +782,7 @@ class BaseImageResolver:
             if digest not in _uses_commit_by_base:
                 try:
                     _uses_commit_by_base[digest] = COMMIT_ARG in await self._read_triggers(image)
-                except (MillError, UnusableImageError, msgspec.DecodeError, UnicodeError):
+                except MillError, UnusableImageError, msgspec.DecodeError, UnicodeError:
                     return True
             if _uses_commit_by_base[digest]:
                 return True
@@ -860,12 +859,14 @@ class BaseImageResolver:
             self._announced.add(image)
             self._on_output(f"pulling {image}, {format_approximate_size(size)}")
 
-    async def _request(self, image: str, call: Callable[[ImageSource], Awaitable[T]]) -> T:
+    async def _request[T](self, image: str, call: Callable[[ImageSource], Awaitable[T]]) -> T:
         """Run `call` against the image's mirrors, if it has any, and then against its origin."""
         mirrors = self._mirrors.get(image) or ImageMirrors(image, {})
         return await mirrors.call_with_fallback(call, lambda: self._request_origin(image, call))
 
-    async def _request_origin(self, image: str, call: Callable[[ImageSource], Awaitable[T]]) -> T:
+    async def _request_origin[T](
+        self, image: str, call: Callable[[ImageSource], Awaitable[T]]
+    ) -> T:
         """Run `call` against the image's registry: anonymously, and with the login if that is
         denied or rate-limited. Most base images are public, so their registries get no login."""
         if image not in self._logged_in:

@@ -5,12 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
-from typing import Literal, TypeVar
+from typing import Literal
 from weakref import WeakValueDictionary
 
 from reconciler.executor.builds.sandbox import BuildError
 
-T = TypeVar("T")
 BuildKind = Literal["manual", "source", "preview"]
 BuildWait = Literal["deploy", "slot", "repeat"]
 """A build waits for another image of its deploy, for a free slot, or for its repeat."""
@@ -41,7 +40,7 @@ class BuildConcurrencyLimiter:
         self._running: set[_Attempt] = set()
         self._repeat_lock = asyncio.Lock()
 
-    async def run(
+    async def run[T](
         self, deploy: str, kind: BuildKind, build: Callable[[], Awaitable[T]], on_wait: WaitCallback
     ) -> T:
         """Run a build in a free slot, and repeat it once if it runs out of memory beside another.
@@ -67,7 +66,7 @@ class BuildConcurrencyLimiter:
                 on_wait(None)
                 return await self._repeat(build)
 
-    async def _repeat(self, build: Callable[[], Awaitable[T]]) -> T:
+    async def _repeat[T](self, build: Callable[[], Awaitable[T]]) -> T:
         attempt = _Attempt()
         try:
             with self._count_as_running(attempt):
@@ -94,7 +93,7 @@ class BuildConcurrencyLimiter:
 @asynccontextmanager
 async def _acquire(
     lock: asyncio.Lock | asyncio.Semaphore, wait: BuildWait, on_wait: WaitCallback
-) -> AsyncGenerator[None, None]:
+) -> AsyncGenerator[None]:
     must_wait = lock.locked()
     if must_wait:
         on_wait(wait)

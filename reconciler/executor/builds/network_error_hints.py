@@ -95,7 +95,7 @@ async def _resolve(host: str) -> list[str]:
             results = await asyncio.get_running_loop().getaddrinfo(
                 host, None, type=socket.SOCK_STREAM
             )
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return []
     return [str(result[4][0]) for result in results]
 

@@ -231,7 +231,7 @@ class BuildSandbox:
             )
 
     @contextlib.asynccontextmanager
-    async def acquire_for_build(self, node_ips: Iterable[str]) -> AsyncGenerator[str, None]:
+    async def acquire_for_build(self, node_ips: Iterable[str]) -> AsyncGenerator[str]:
         """Yield buildkitd's address for one build, starting it if needed.
 
         `node_ips` are IPv4 addresses that the build must not reach. Raises BuildEnvironmentError.
@@ -314,7 +314,7 @@ class BuildSandbox:
     @contextlib.asynccontextmanager
     async def _spawn_buildkitd(
         self, netns_path: Path
-    ) -> AsyncGenerator[asyncio.subprocess.Process, None]:
+    ) -> AsyncGenerator[asyncio.subprocess.Process]:
         """Run buildkitd in a network namespace, and yield its process once it is serving."""
         limits = BuildCgroup(self.cgroup)
         self._write_settings(
@@ -731,7 +731,7 @@ def build_firewall_rules(blocked: Iterable[str]) -> tuple[str, ...]:
 
 
 @contextlib.asynccontextmanager
-async def isolated_build_network(layout: NodeNetworkLayout) -> AsyncGenerator[Path, None]:
+async def isolated_build_network(layout: NodeNetworkLayout) -> AsyncGenerator[Path]:
     """Create a network namespace for builds that can reach only hosts outside the cluster.
 
     Traffic leaves through a tap device and slirp4netns. A Dockerfile is untrusted code that runs on

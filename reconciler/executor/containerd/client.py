@@ -10,7 +10,7 @@ import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine, Iterable
 from functools import cached_property
 from pathlib import Path
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 from weakref import WeakValueDictionary
 
 import grpc
@@ -20,7 +20,7 @@ from reconciler.errors import MillError
 from reconciler.executor.containerd import grpc_methods
 from reconciler.executor.containerd.daemon import InheritedProcessLimits, read_inherited_limits
 from reconciler.executor.containerd.generated import leases_pb2, namespaces_pb2
-from reconciler.executor.containerd.grpc_methods import ContainerdMethod, RequestT, ResponseT
+from reconciler.executor.containerd.grpc_methods import ContainerdMethod
 from reconciler.executor.containerd.rescue_record import Rescue
 from reconciler.oci.image import ImageConfig
 
@@ -50,7 +50,6 @@ _CHANNEL_OPTIONS = [
     ("grpc.use_local_subchannel_pool", 1),
 ]
 
-T = TypeVar("T")
 Metadata = tuple[tuple[str, str], ...]
 
 
@@ -157,7 +156,7 @@ class ContainerdClient:
         with contextlib.suppress(RuntimeAlreadyExistsError):
             await self.call(grpc_methods.NAMESPACE_CREATE, request)
 
-    async def call(
+    async def call[RequestT: Message, ResponseT: Message](
         self,
         method: ContainerdMethod[RequestT, ResponseT],
         request: RequestT,
@@ -182,7 +181,7 @@ class ContainerdClient:
         except grpc.aio.AioRpcError as error:
             raise_runtime_error_from_grpc(error, method)
 
-    async def call_ignoring_cancellation(
+    async def call_ignoring_cancellation[RequestT: Message, ResponseT: Message](
         self, method: ContainerdMethod[RequestT, ResponseT], request: RequestT, *, lease: str = ""
     ) -> ResponseT:
         """Make a unary call that runs to completion even if the caller is cancelled.
@@ -194,16 +193,16 @@ class ContainerdClient:
             self.call(method, request, lease=lease, timeout_s=SLOW_TIMEOUT_S)
         )
 
-    async def await_ignoring_cancellation(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    async def await_ignoring_cancellation[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Await `coroutine`, which runs to completion even if the caller is cancelled."""
         task = asyncio.ensure_future(coroutine)
         self._shielded_tasks.add(task)
         task.add_done_callback(self._on_shielded_task_done)
         return await asyncio.shield(task)
 
-    async def call_streaming(
+    async def call_streaming[RequestT: Message, ResponseT: Message](
         self, method: ContainerdMethod[RequestT, ResponseT], request: RequestT
-    ) -> AsyncGenerator[ResponseT, None]:
+    ) -> AsyncGenerator[ResponseT]:
         """Make a server-streaming call, and yield each response until the daemon ends
         the stream.
         """
@@ -221,7 +220,7 @@ class ContainerdClient:
         finally:
             call.cancel()
 
-    def open_duplex_stream(
+    def open_duplex_stream[RequestT: Message, ResponseT: Message](
         self, method: ContainerdMethod[RequestT, ResponseT], *, lease: str = ""
     ) -> grpc.aio.StreamStreamCall[RequestT, ResponseT]:
         """Open a bidirectional stream. Requests that are already bytes are sent unchanged.
@@ -238,7 +237,7 @@ class ContainerdClient:
 
     async def proxy_raw_grpc_call(
         self, path: str, requests: AsyncIterator[bytes], *, lease: str
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         """Forward another client's gRPC call as raw messages. gRPC errors are not translated."""
         stub: grpc.aio.StreamStreamMultiCallable[bytes, bytes] = self._channel.stream_stream(path)
         call = stub(requests, metadata=self._call_metadata(lease), wait_for_ready=True)
@@ -287,7 +286,7 @@ def _serialize_request(request: Message | bytes) -> bytes:
     return request if isinstance(request, bytes) else request.SerializeToString()
 
 
-def raise_runtime_error_from_grpc(
+def raise_runtime_error_from_grpc[RequestT: Message, ResponseT: Message](
     error: grpc.aio.AioRpcError, method: ContainerdMethod[RequestT, ResponseT]
 ) -> NoReturn:
     """Raise the `ContainerRuntimeError` that corresponds to a gRPC error from containerd."""

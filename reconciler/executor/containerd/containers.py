@@ -17,7 +17,7 @@ import stat
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator
 from pathlib import Path
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 import msgspec
 from google.protobuf.timestamp_pb2 import Timestamp
@@ -83,7 +83,6 @@ again, so mill cleans up before the last attempt.
 _MAX_SHIM_ATTEMPTS, _SHIM_RETRY_DELAY_S = 50, 0.2
 """The daemon cleans up after a dead shim within 5 s, which is its own timeout for that."""
 
-T = TypeVar("T")
 
 _STATUS_NAMES = {
     task_pb2.CREATED: "created",
@@ -373,7 +372,7 @@ async def _delete_container(client: ContainerdClient, container_id: str) -> None
         await remove_snapshot(client, container_id)
 
 
-async def _retry_on_dead_shim(operation: Callable[[], Awaitable[T]]) -> T:
+async def _retry_on_dead_shim[T](operation: Callable[[], Awaitable[T]]) -> T:
     """Run `operation`, retrying until the daemon has noticed that the container's shim is dead."""
     for _ in range(_MAX_SHIM_ATTEMPTS):
         with contextlib.suppress(ShimDiedError):
@@ -541,7 +540,7 @@ class OomKillEvent(msgspec.Struct, frozen=True):
     id: str
 
 
-TaskEvent: TypeAlias = ContainerExitEvent | OomKillEvent
+type TaskEvent = ContainerExitEvent | OomKillEvent
 
 
 async def wait_for_container(client: ContainerdClient, container_id: str) -> ProcessExit:
@@ -560,7 +559,7 @@ async def wait_for_container(client: ContainerdClient, container_id: str) -> Pro
     return await asyncio.shield(shared_wait)
 
 
-async def stream_task_events(client: ContainerdClient) -> AsyncGenerator[TaskEvent, None]:
+async def stream_task_events(client: ContainerdClient) -> AsyncGenerator[TaskEvent]:
     """Yield the namespace's exit and OOM kill events from now on. Past events are not replayed.
 
     Subscribe first, then list the containers, then process events. Subscriptions are not
@@ -732,7 +731,7 @@ def _program_catches_signal(pid: int, signum: int) -> bool:
     try:
         child = int(Path(f"/proc/{pid}/task/{pid}/children").read_text().split()[0])
         is_nodejs = Path(f"/proc/{child}/exe").readlink().name in ("node", "nodejs")
-    except (OSError, IndexError):
+    except OSError, IndexError:
         return False
     return not is_nodejs and _has_signal(_read_process_status(child).get("SigCgt", "0"), signum)
 

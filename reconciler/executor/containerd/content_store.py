@@ -34,7 +34,7 @@ MAX_READ_BYTES = 16 << 20
 _MAX_LOCKED_ATTEMPTS, _LOCKED_RETRY_DELAY_S = 50, 0.2
 """After a crash, the daemon notices within a few seconds that a blob's writer is dead."""
 
-ChunkSource = Callable[[int], AsyncGenerator[bytes, None]]
+ChunkSource = Callable[[int], AsyncGenerator[bytes]]
 """A function that yields a blob's bytes, starting at the given offset."""
 
 
@@ -407,7 +407,7 @@ class BlobUpload:
             blob_path.parent.mkdir(parents=True, exist_ok=True)
             os.link(self.path, blob_path)
 
-    async def _read_chunks(self, offset: int) -> AsyncGenerator[bytes, None]:
+    async def _read_chunks(self, offset: int) -> AsyncGenerator[bytes]:
         with self.path.open("rb") as file:
             file.seek(offset)
             while chunk := await asyncio.to_thread(file.read, UPLOAD_BATCH_BYTES):

@@ -6,8 +6,6 @@ service definitions in `protos/containerd`.
 
 from __future__ import annotations
 
-from typing import Generic, TypeVar
-
 import msgspec
 from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import Message
@@ -23,11 +21,8 @@ from reconciler.executor.containerd.generated import snapshots_pb2 as snapshots
 from reconciler.executor.containerd.generated import tasks_pb2 as tasks
 from reconciler.executor.containerd.generated import version_pb2 as version
 
-RequestT = TypeVar("RequestT", bound=Message)
-ResponseT = TypeVar("ResponseT", bound=Message)
 
-
-class ContainerdMethod(msgspec.Struct, Generic[RequestT, ResponseT], frozen=True):
+class ContainerdMethod[RequestT: Message, ResponseT: Message](msgspec.Struct, frozen=True):
     """A containerd gRPC method: its fully qualified service, its name and its message types."""
 
     service: str

@@ -183,7 +183,7 @@ async def get_declared_volumes(client: ContainerdClient, name: str) -> tuple[str
         return parse_image_config(
             await read_blob(client, response.image.labels[_CONFIG_LABEL])
         ).run.volumes
-    except (ContainerRuntimeError, KeyError, UnusableImageError):
+    except ContainerRuntimeError, KeyError, UnusableImageError:
         return ()
 
 
@@ -344,7 +344,7 @@ async def _fetch_blob(
     All attempts share one lease. Without it, containerd would discard the partial download.
     """
 
-    async def chunks(offset: int) -> AsyncGenerator[bytes, None]:
+    async def chunks(offset: int) -> AsyncGenerator[bytes]:
         async with registry.open_blob(blob.digest, offset) as opened:
             async for chunk in opened.chunks:
                 offset += len(chunk)
@@ -377,7 +377,7 @@ async def write_manifest(
     containerd.
     """
 
-    async def chunks(offset: int) -> AsyncGenerator[bytes, None]:
+    async def chunks(offset: int) -> AsyncGenerator[bytes]:
         yield manifest.body[offset:]
 
     expected = ExpectedBlobDigestAndSize(manifest.digest, len(manifest.body), labels)
@@ -535,7 +535,7 @@ async def list_image_layers(client: ContainerdClient, record: ImageRecord) -> li
 @contextlib.asynccontextmanager
 async def temporary_snapshot(
     client: ContainerdClient, lease: str, parent: str
-) -> AsyncGenerator[tuple[str, Sequence[types_pb2.Mount]], None]:
+) -> AsyncGenerator[tuple[str, Sequence[types_pb2.Mount]]]:
     """Yield the key and mounts of a new snapshot, and remove it unless it was committed."""
     key = f"{EXTRACT_PREFIX}{secrets.token_hex(6)}"
     prepare = pb.PrepareSnapshotRequest(snapshotter=client.snapshotter, key=key, parent=parent)

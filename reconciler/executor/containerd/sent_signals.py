@@ -45,7 +45,7 @@ def get_sent_signal_path(client: ContainerdClient, container_id: str) -> Path:
 def load_sent_signal(path: Path) -> SentSignal | None:
     try:
         return msgspec.json.decode(path.read_bytes(), type=SentSignal)
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return None
 
 

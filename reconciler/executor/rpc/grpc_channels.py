@@ -90,9 +90,7 @@ class PeerCredentials:
         )
 
     @contextlib.asynccontextmanager
-    async def borrow_channel(
-        self, address: str, node: str
-    ) -> AsyncGenerator[grpc.aio.Channel, None]:
+    async def borrow_channel(self, address: str, node: str) -> AsyncGenerator[grpc.aio.Channel]:
         """Yield a cached channel for a short call, and keep it open for calls that follow soon.
 
         A channel that fails is not reused.

@@ -226,7 +226,7 @@ class RepositoryStore(msgspec.Struct):
 
     async def export_pack(
         self, repository: HostedRepository, wants: Collection[str], haves: Collection[str]
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         """Yield a pack of the objects that are reachable from `wants` but not from `haves`. Raises
         `NotFound` if `wants` are not stored.
         """
@@ -262,7 +262,7 @@ class RepositoryStore(msgspec.Struct):
         self,
         repository: HostedRepository,
         wants: Collection[str],
-        chunks: AsyncGenerator[bytes, None],
+        chunks: AsyncGenerator[bytes],
     ) -> None:
         """Store a pack, and verify that everything reachable from `wants` is present.
 
@@ -435,7 +435,7 @@ async def _init_repository(git_dir: Path, repository: HostedRepository) -> None:
     )
 
 
-async def split_into_chunks(pack: bytes) -> AsyncGenerator[bytes, None]:
+async def split_into_chunks(pack: bytes) -> AsyncGenerator[bytes]:
     """Yield a pack in the form that `RepositoryStore.import_pack` takes."""
     for offset in range(0, len(pack), PACK_CHUNK_BYTES):
         yield pack[offset : offset + PACK_CHUNK_BYTES]

@@ -140,7 +140,7 @@ class HostedRepositories(msgspec.Struct, frozen=True):
         await self._repair_if_truncated(repository)
         try:
             await self._update_copy(repository, objects, holders)
-        except (GitCommandError, Unavailable):
+        except GitCommandError, Unavailable:
             if not await self.repair(repository):
                 raise
             await self._update_copy(repository, objects, holders)
@@ -407,7 +407,7 @@ class HostedRepositories(msgspec.Struct, frozen=True):
 
     async def _stream_pack_from(
         self, holder: ReplicaLocation, request: SendObjectsRequest
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         async with aclosing(
             self.rpc_client.call_streaming(holder.node, SEND_OBJECTS_RPC, request, holder.agent)
         ) as chunks:
@@ -563,7 +563,7 @@ class RepositoryRpcHandlers:
         self._repositories = repositories
         self._validator = validator
 
-    async def send_objects(self, request: SendObjectsRequest) -> AsyncGenerator[DataChunk, None]:
+    async def send_objects(self, request: SendObjectsRequest) -> AsyncGenerator[DataChunk]:
         """Stream a pack of the requested objects from the local repository."""
         async for data in self._repositories.store.export_pack(
             request.repository, request.wants, request.haves
@@ -572,7 +572,7 @@ class RepositoryRpcHandlers:
 
     async def replicate(
         self, request: ReplicateRepositoryRequest
-    ) -> AsyncGenerator[ReplicationProgress, None]:
+    ) -> AsyncGenerator[ReplicationProgress]:
         """Copy the requested objects to this node, and stream progress messages until done."""
         async with aclosing(
             run_and_report_progress_periodically(

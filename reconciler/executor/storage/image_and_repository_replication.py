@@ -172,7 +172,7 @@ async def wait_until_applied(ledger: Ledger, index: int) -> None:
 
 async def run_and_report_progress_periodically(
     work: Coroutine[Any, Any, None],
-) -> AsyncGenerator[None, None]:
+) -> AsyncGenerator[None]:
     """Run `work`, yielding periodically until it finishes.
 
     Closing the generator cancels the work.

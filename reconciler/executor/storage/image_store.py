@@ -178,7 +178,7 @@ class PushedImageStore:
             await self._open_upload(upload_id)
             self._delete_upload(upload_id)
 
-    async def read_blob(self, digest: str, offset: int = 0) -> AsyncGenerator[bytes, None]:
+    async def read_blob(self, digest: str, offset: int = 0) -> AsyncGenerator[bytes]:
         """Yield the bytes of a blob or manifest.
 
         Raises `RuntimeNotFoundError` if it is not stored.
@@ -439,7 +439,7 @@ class PushedImageStore:
             root_manifest = await self.get_manifest(digest)
             if root_manifest is not None:
                 await self._verify_complete(root_manifest)
-        except (RuntimeNotFoundError, PushRejectedError):
+        except RuntimeNotFoundError, PushRejectedError:
             return None
         return root_manifest
 

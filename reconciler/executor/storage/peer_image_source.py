@@ -125,7 +125,7 @@ class PeerImageSource:
         async with contextlib.aclosing(self._stream_blob(digest, offset)) as chunks:
             yield BlobStream(chunks=chunks)
 
-    async def _stream_blob(self, digest: str, offset: int) -> AsyncGenerator[bytes, None]:
+    async def _stream_blob(self, digest: str, offset: int) -> AsyncGenerator[bytes]:
         """Yield a blob's bytes. If a node fails, the next one resumes at the same offset, and the
         failed node is tried last from then on.
         """

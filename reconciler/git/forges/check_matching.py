@@ -7,11 +7,10 @@ its result from the best rank at which it appears, so a nightly run never replac
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import Literal, NamedTuple, TypeVar
+from typing import Literal, NamedTuple
 
 import msgspec
 
-RunT = TypeVar("RunT")
 CheckOutcome = Literal["passed", "failed", "skipped", "pending", "manual", "elsewhere", "missing"]
 """`manual` waits for a person at the forge. `elsewhere` ran only for another ref or event."""
 
@@ -128,7 +127,7 @@ def list_calling_jobs(job: str) -> tuple[str, ...]:
     return (caller, caller.partition(" (")[0]) if separator else ()
 
 
-def keep_best_ranked(
+def keep_best_ranked[RunT](
     runs: Iterable[tuple[int | None, RunT]], workflow_of: Callable[[RunT], str]
 ) -> list[tuple[int, RunT]]:
     """Return the runs that have the best rank among those of their workflow."""

@@ -150,5 +150,5 @@ def parse_pushed_ref(headers: Mapping[str, str], body: bytes) -> str | None:
         return None
     try:
         return msgspec.json.decode(_extract_json_payload(headers, body), type=_PushPayload).ref
-    except (msgspec.MsgspecError, UnicodeDecodeError):
+    except msgspec.MsgspecError, UnicodeDecodeError:
         return ""

@@ -67,7 +67,7 @@ def parse_job_definitions(content: bytes) -> tuple[JobDefinition, ...] | None:
         return None
     try:
         document = yaml.load(content, yaml.BaseLoader)  # noqa: S506  # it builds only strings
-    except (yaml.YAMLError, RecursionError):
+    except yaml.YAMLError, RecursionError:
         return None
     jobs = document.get("jobs") if isinstance(document, dict) else None
     if not isinstance(jobs, dict) or not jobs:

@@ -63,7 +63,7 @@ class HttpRefPoller:
             started_at = monotonic()
             try:
                 return self._list(reusable, target, prefixes, capabilities)
-            except (GitRateLimitedError, RefListTooLargeError, MemoryError):
+            except GitRateLimitedError, RefListTooLargeError, MemoryError:
                 raise
             except Exception:
                 self._capabilities.pop(target.location, None)

@@ -95,7 +95,7 @@ class GitObjectCache(ExitStack):
             return _read_loose_object(self._object_path(sha), sha)
         except FileNotFoundError:
             return None
-        except (OSError, ValueError, zlib.error):
+        except OSError, ValueError, zlib.error:
             self._clear()
             return None
 

@@ -7,7 +7,7 @@ credential appears in an argument list or an environment.
 from __future__ import annotations
 
 import struct
-from typing import ClassVar, Generic, Literal, TypeVar, get_args
+from typing import ClassVar, Literal, get_args
 
 import msgspec
 
@@ -202,7 +202,6 @@ GitQueryResult = (
     | FilePaths
     | SharedPollResults
 )
-R = TypeVar("R", bound=GitQueryResult)
 
 ReaderMode = Literal["heads", "commit"]
 """`heads`: the long-lived reader, which only lists refs. `commit`: a reader for one repository."""
@@ -217,7 +216,7 @@ class GitTarget(msgspec.Struct, frozen=True, kw_only=True):
     commit: str = ""
 
 
-class GitQuery(GitTarget, Generic[R], frozen=True, kw_only=True, tag=True):
+class GitQuery[R: GitQueryResult](GitTarget, frozen=True, kw_only=True, tag=True):
     """An operation of a reader process. Its result is `R` or `RepositoryUnreachable`."""
 
     mode: ClassVar[ReaderMode] = "commit"

@@ -233,7 +233,7 @@ class RemoteRepository:
         except FetchTooLargeError as error:
             error.subject = f"submodule {self._submodule}" if self._submodule else subject
             raise
-        except (PackRequestFailedError, ContentUnavailableError, MemoryError):
+        except PackRequestFailedError, ContentUnavailableError, MemoryError:
             raise
         except Exception as error:  # noqa: BLE001  # a server can make dulwich raise anything
             raise self._explain_failure(error)  # noqa: B904

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -20,8 +19,6 @@ from reconciler.git.sources.source_repositories import ReadSecret, SourceReposit
 from reconciler.git.sources.tag_poller import TagPoller
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.oci.build_context import BuildContextEntry
-
-_Result = TypeVar("_Result")
 
 
 class HotfixRepositories:
@@ -85,7 +82,7 @@ class HotfixRepositories:
         )
 
 
-def _require_reached(result: _Result | RepositoryUnreachable) -> _Result:
+def _require_reached[Result](result: Result | RepositoryUnreachable) -> Result:
     if isinstance(result, RepositoryUnreachable):
         raise Unavailable(result.reason)
     return result

@@ -600,7 +600,7 @@ class SourceSync:
             self.timer.wake.set()  # the credentials may have been fixed
 
     @asynccontextmanager
-    async def pause_polls(self) -> AsyncGenerator[None, None]:
+    async def pause_polls(self) -> AsyncGenerator[None]:
         """Keep the source from polling and deploying. Raises Conflict if it stays busy."""
         try:
             await asyncio.wait_for(self._polling.acquire(), PAUSE_TIMEOUT_S)

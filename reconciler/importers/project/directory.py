@@ -219,7 +219,7 @@ def read_json_object(directory: ProjectDirectory, path: str) -> dict[str, object
     """Return the object in a JSON file, or {} if there is none."""
     try:
         value = json.loads(to_strict_json(path, directory.read_text(path) or ""))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {}
     return value if isinstance(value, dict) else {}
 

@@ -345,6 +345,6 @@ def _find_json_error(text: str) -> str:
         value = json.loads(text)
     except json.JSONDecodeError as error:
         return f"it is not valid JSON: {error.msg} (line {error.lineno}, column {error.colno})"
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return "its JSON is nested too deeply, or has a number that is too long"
     return "" if isinstance(value, dict) else "it is not a JSON object"

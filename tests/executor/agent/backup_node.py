@@ -58,9 +58,7 @@ class FakeVolumeContainers:
             self.is_paused = False
         self.after_pause()
 
-    async def stream_output(
-        self, alloc: str, command: tuple[str, ...]
-    ) -> AsyncGenerator[bytes, None]:
+    async def stream_output(self, alloc: str, command: tuple[str, ...]) -> AsyncGenerator[bytes]:
         for chunk in self.output_chunks:
             yield chunk
         self.output_sent.set()

@@ -258,7 +258,7 @@ async def _handle_unary(request: _EchoRequest) -> _EchoResponse:
     return _echo_or_raise(request)
 
 
-async def _handle_stream(request: _EchoRequest) -> AsyncGenerator[_EchoResponse, None]:
+async def _handle_stream(request: _EchoRequest) -> AsyncGenerator[_EchoResponse]:
     yield _EchoResponse("begun")
     yield _echo_or_raise(request)
 

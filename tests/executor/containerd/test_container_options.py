@@ -231,7 +231,7 @@ async def test_init_reaps_orphans_and_forwards_signals(
                 for process_dir in (root / "proc").iterdir()
                 if process_dir.name.isdecimal()
             )
-        except (FileNotFoundError, ProcessLookupError):  # the orphan was reaped meanwhile
+        except FileNotFoundError, ProcessLookupError:  # the orphan was reaped meanwhile
             return []
 
     await wait_until(

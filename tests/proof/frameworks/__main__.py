@@ -127,7 +127,7 @@ async def main(names: list[str]) -> int:
                 )
                 try:
                     await stop_services_and_check_warnings(cluster)
-                except (AssertionError, TimeoutError):
+                except AssertionError, TimeoutError:
                     traceback.print_exc()
                     failures.append("rescue warnings")
         print(f"{name}: FAILED {failures}" if failures else f"{name}: passed", flush=True)

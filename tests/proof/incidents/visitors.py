@@ -39,7 +39,7 @@ async def visit(address: Address, path: str, source: str, connection: str = "kee
     try:
         async with asyncio.timeout(PATIENCE_S):
             version = await _request(address, path, source, connection)
-    except (OSError, EOFError):
+    except OSError, EOFError:
         version = None
     return Visit(started_s, time.time() - started_s, version is not None, version)
 

@@ -8,11 +8,9 @@ from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 from types import FrameType
-from typing import Any, TypeVar
+from typing import Any
 
 import reconciler
-
-T = TypeVar("T")
 
 _PACKAGE_DIR = str(Path(reconciler.__file__).parent)
 
@@ -34,7 +32,7 @@ class CostMeter:
         self.totals["messages"] += 1
         self.totals["bytes"] += len(data)
 
-    def charge(self, account: str, action: Callable[[], T]) -> T:
+    def charge[T](self, account: str, action: Callable[[], T]) -> T:
         """Run `action`, and add its work to `account`. Calls may be nested."""
         previous_tracer = sys.gettrace()
         if self.count_lines:

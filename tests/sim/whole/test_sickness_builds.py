@@ -72,7 +72,7 @@ class BuildStory(SickStory):
         await handover.run(process.leadership.agents, process.leadership.sources, None)
 
     async def _run_builds(self, ctx: DeployContext, term: int) -> None:
-        async def read_context(*_: object) -> AsyncGenerator[bytes, None]:
+        async def read_context(*_: object) -> AsyncGenerator[bytes]:
             yield b"files"
 
         client = SimpleNamespace(call=self.call, call_streaming=partial(self._build, ctx))
@@ -80,7 +80,7 @@ class BuildStory(SickStory):
 
     async def _build(
         self, ctx: DeployContext, node: str, _method: object, request: BuildImageRequest
-    ) -> AsyncGenerator[BuildProgress, None]:
+    ) -> AsyncGenerator[BuildProgress]:
         self.builders.append(node)
         sickness = self.world.all_nodes[node].containers.sickness
         await asyncio.sleep(1 + sickness.delay_s)

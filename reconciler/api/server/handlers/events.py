@@ -101,7 +101,7 @@ def _are_events_trimmed(state: State, after: int) -> bool:
 
 async def _stream_cluster_events(
     ctx: RequestContext, after: int, deploy: str
-) -> AsyncGenerator[bytes, None]:
+) -> AsyncGenerator[bytes]:
     ledger = ctx.server_dependencies.ledger
     state = ledger.state
     while True:

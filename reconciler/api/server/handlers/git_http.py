@@ -243,7 +243,7 @@ class GitServer:
 
     async def _fetch(
         self, request: Request, repo_dir: Path, env: Mapping[str, str]
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         async with AsyncExitStack() as slot:
             await self._acquire_slot("upload", slot)
             async with spawn_git(
@@ -267,7 +267,7 @@ class GitServer:
         name: str,
         token: Token,
         env: Mapping[str, str],
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         """Receive a push and yield git's output.
 
         A client disconnect stops git. Refs that have not moved stay as they are, and the deploy of
@@ -404,7 +404,7 @@ async def _write_stdin(process: asyncio.subprocess.Process, chunks: AsyncIterato
             try:
                 process.stdin.write(chunk)
                 await process.stdin.drain()
-            except (BrokenPipeError, ConnectionResetError):
+            except BrokenPipeError, ConnectionResetError:
                 process.stdin.close()
     process.stdin.close()
 

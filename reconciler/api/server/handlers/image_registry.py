@@ -470,9 +470,7 @@ async def _get_blob(ctx: _RegistryRequest) -> Response:
     return ClosingStreamingResponse(stream, HTTPStatus.OK, _API_VERSION_HEADERS | headers)
 
 
-async def _stream_blob_from_peers(
-    ctx: _RegistryRequest, digest: str
-) -> AsyncGenerator[bytes, None]:
+async def _stream_blob_from_peers(ctx: _RegistryRequest, digest: str) -> AsyncGenerator[bytes]:
     async with (
         ctx.images.image_source_from_other_nodes(
             f"{CLUSTER_REGISTRY_HOST}/{ctx.repository}@{digest}", digest

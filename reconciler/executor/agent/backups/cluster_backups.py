@@ -62,7 +62,7 @@ async def back_up_cluster(
     started_at = datetime.now(UTC)
     data = await export_cluster(repository.password)
 
-    async def source() -> AsyncGenerator[bytes, None]:
+    async def source() -> AsyncGenerator[bytes]:
         yield data
 
     lineage_tag = snapshot_lineage_tag(request.line)

@@ -60,7 +60,7 @@ class BackupCommandRunner:
 
     async def stream_output(
         self, alloc: str, command: tuple[str, ...], *, may_be_empty: bool = False
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         """Run a command and yield its standard output.
 
         Raises BackupCommandError at the end if the command failed or wrote nothing, even in gzip.

@@ -67,8 +67,8 @@ async def wrap_in_gzip(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
 
 
 async def report_omissions(
-    chunks: AsyncGenerator[bytes, None], on_progress: Callable[[str], None]
-) -> AsyncGenerator[bytes, None]:
+    chunks: AsyncGenerator[bytes], on_progress: Callable[[str], None]
+) -> AsyncGenerator[bytes]:
     """Yield a new dump, and then warn of what its header says that it leaves out."""
     head = b""
     async with contextlib.aclosing(chunks):

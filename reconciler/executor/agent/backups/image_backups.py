@@ -277,7 +277,7 @@ class RestoredImageSource:
         async with contextlib.aclosing(self._read(digest, offset)) as chunks:
             yield BlobStream(chunks=chunks)
 
-    async def _read(self, digest: str, offset: int) -> AsyncGenerator[bytes, None]:
+    async def _read(self, digest: str, offset: int) -> AsyncGenerator[bytes]:
         try:
             with self._blob_path(digest).open("rb") as file:
                 file.seek(offset)

@@ -168,7 +168,7 @@ class BackupJobRunner:
 
     async def stream_reports(
         self, request: BackupJobRequest | CancelBackupJobRequest
-    ) -> AsyncGenerator[BackupJobReport, None]:
+    ) -> AsyncGenerator[BackupJobReport]:
         """Yield all progress and result reports of a backup or restore job, starting the job if it
         is new. If its store or key has changed, it starts again.
         """
@@ -772,7 +772,7 @@ class BackupContainerController:
             async with freeze_cgroups(f"{self._cgroup_prefix}/{alloc}" for alloc in allocs):
                 yield
 
-    def stream_output(self, alloc: str, command: tuple[str, ...]) -> AsyncGenerator[bytes, None]:
+    def stream_output(self, alloc: str, command: tuple[str, ...]) -> AsyncGenerator[bytes]:
         """Run a command in a container and stream its standard output."""
         return self._commands.stream_output(alloc, command)
 

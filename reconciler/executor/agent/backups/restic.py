@@ -322,7 +322,7 @@ async def back_up_files(
 
 async def back_up_stream(
     repository: ResticRepository,
-    source: AsyncGenerator[bytes, None],
+    source: AsyncGenerator[bytes],
     tags: tuple[str, ...],
     started_at: datetime | None = None,
 ) -> ResticSummary:
@@ -488,7 +488,7 @@ async def _run_restic(
     args: tuple[str, ...],
     *,
     cwd: Path | None = None,
-    source: AsyncGenerator[bytes, None] | None = None,
+    source: AsyncGenerator[bytes] | None = None,
     consume: Callable[[bytes], Awaitable[object]] | None = None,
     timeout_s: float = COMMAND_TIMEOUT_S,
 ) -> tuple[int, bytes, list[str]]:
@@ -606,7 +606,7 @@ def _describe_timeout(
 
 async def _write_stdin(
     stream: asyncio.StreamWriter | None,
-    source: AsyncGenerator[bytes, None] | None,
+    source: AsyncGenerator[bytes] | None,
     activity: ResticActivity,
 ) -> None:
     """Write `source` to the stream. Send EOF only on success, so a failure never looks complete."""
@@ -622,7 +622,7 @@ async def _write_stdin(
                 activity.transferred_bytes += len(chunk)
                 stream.write(chunk)
                 await stream.drain()
-        except (BrokenPipeError, ConnectionResetError):
+        except BrokenPipeError, ConnectionResetError:
             return  # restic has exited and reports the reason itself
     stream.close()
 

@@ -7,15 +7,12 @@ import contextlib
 import os
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import TypeVar
 
 from reconciler.errors import MillError
 from reconciler.executor.storage.disk_usage import measure_free_bytes
 from reconciler.executor.storage.mount_table import find_file_system
 from reconciler.util.disk_limits import DISK_RESERVE_DIVISOR, compute_disk_reserve_bytes
 from reconciler.util.sizes import format_approximate_size
-
-T = TypeVar("T")
 
 POLL_INTERVAL_S = 0.02
 """A fast disk writes 40 MB in this time, which is less than the reserve of the smallest disk."""
@@ -40,7 +37,7 @@ class RestoreRoomGuard:
         self._claimed_bytes = 0
         self._released = asyncio.Event()
 
-    async def run(
+    async def run[T](
         self, restore: Callable[[], Awaitable[T]], min_bytes: int, scratch_dir: Path
     ) -> T:
         """Run a restore that writes at least `min_bytes`, and temporary files to the disk of

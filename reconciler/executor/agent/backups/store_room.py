@@ -7,7 +7,6 @@ import contextlib
 import os
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import TypeVar
 
 from reconciler.executor.agent.backups import restic
 from reconciler.executor.agent.backups.restore_room import (
@@ -17,8 +16,6 @@ from reconciler.executor.agent.backups.restore_room import (
 )
 from reconciler.util.sizes import format_approximate_size
 
-T = TypeVar("T")
-
 _NO_ROOM = "the backup would fill the disk of the backup store"
 _HINT = (
     "free space there, move to another store with `mill volume store LOCATION`, or write "
@@ -26,7 +23,7 @@ _HINT = (
 )
 
 
-async def back_up_within_room(
+async def back_up_within_room[T](
     repository: restic.ResticRepository, back_up: Callable[[], Awaitable[T]], min_bytes: int
 ) -> T:
     """Run a backup to a local repository, which is expected to grow by at least `min_bytes`.

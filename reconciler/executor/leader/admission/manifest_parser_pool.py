@@ -19,7 +19,7 @@ import sys
 from asyncio.subprocess import PIPE, Process
 from collections import OrderedDict
 from collections.abc import AsyncIterator, Iterable, Mapping
-from typing import BinaryIO, TypeVar
+from typing import BinaryIO
 
 import msgspec
 
@@ -35,8 +35,6 @@ from reconciler.language.spec import Manifest
 from reconciler.language.top_level_blocks import SyntaxTreeCache
 from reconciler.plan.cluster_file.read import ClusterFileReadResult, read_cluster_file
 from reconciler.util.disposable_processes import start_disposable_process
-
-_Result = TypeVar("_Result")
 
 MAX_CPU_S = 10.0  # CPU time, not wall time, so that a busy machine rejects nothing
 SMALL_MANIFEST_BYTES = 32 * 1024  # a hundred ordinary services
@@ -117,7 +115,7 @@ class ParserPool:
             request = _ParseRequest({name: data}, {}, self._cpu_s, is_cluster_file=True)
             try:
                 return await self._parsers[lane].send(request, ClusterFileReadResult)
-            except (ParserCpuLimitError, ParserMemoryLimitError):
+            except ParserCpuLimitError, ParserMemoryLimitError:
                 message = "parsing the file exceeds the limit of CPU time or memory"
                 return ClusterFileReadResult(problems=(Problem(name, 1, 1, message),))
             finally:
@@ -340,7 +338,7 @@ class ParserProcess:
             _ParseRequest(dict(files), dict(variables), cpu_s), ManifestReadResult
         )
 
-    async def send(self, request: _ParseRequest, result_type: type[_Result]) -> _Result:
+    async def send[Result](self, request: _ParseRequest, result_type: type[Result]) -> Result:
         """Let the child answer a request. Cancelling the call kills the child.
 
         Raises ParserCpuLimitError, ParserMemoryLimitError, or Unavailable if the child does not
@@ -360,7 +358,7 @@ class ParserProcess:
                     f"the manifest parser did not respond within {RESPONSE_TIMEOUT_S:g} s",
                     hint="try again",
                 ) from None
-            except (asyncio.IncompleteReadError, OSError):
+            except asyncio.IncompleteReadError, OSError:
                 code = await self.stop()
                 if code == -signal.SIGPROF:
                     raise ParserCpuLimitError from None
@@ -494,7 +492,7 @@ def _main() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the parent handles Ctrl-C
     try:
         run_parser_child_loop(sys.stdin.buffer, sys.stdout.buffer)
-    except (MemoryError, BrokenPipeError):
+    except MemoryError, BrokenPipeError:
         os._exit(1)  # skip flushing and exit handlers: memory is exhausted or the parent is gone
 
 

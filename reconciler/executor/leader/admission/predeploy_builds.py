@@ -172,7 +172,7 @@ class PreDeployBuild:
         self._fail(DeployFailure(reason="cancelled", cancelled=True))
         self._request.cancel()
 
-    async def stream_progress(self) -> AsyncGenerator[PreDeployMessage | str, None]:
+    async def stream_progress(self) -> AsyncGenerator[PreDeployMessage | str]:
         """Yield all progress messages, then the deploy's id. Raises PreDeployBuildFailedError on
         failure.
         """

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -49,8 +48,6 @@ from reconciler.plan.standby_choice import with_recordable_standby
 from reconciler.plan.tasks import DesiredTask
 from reconciler.plan.upgrades import find_kept_digests
 from reconciler.plan.volumes import data_hidden_by_new_volume_warnings
-
-_Spec = TypeVar("_Spec", bound=Workload)
 
 
 async def resolve(
@@ -133,7 +130,7 @@ def _list_undone_rebuilds(
     ]
 
 
-def _with_defaults(spec: _Spec, selected: SelectedImages, state: State) -> _Spec:
+def _with_defaults[Spec: Workload](spec: Spec, selected: SelectedImages, state: State) -> Spec:
     spec = with_earlier_context(spec, selected.earlier.get(spec.name))
     spec = with_default_seccomp_profile(spec, selected.digests[spec.name], state)
     spec = with_recordable_plain_http(spec, state)

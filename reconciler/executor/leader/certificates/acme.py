@@ -13,7 +13,7 @@ import ssl
 from collections.abc import Iterator
 from contextlib import contextmanager
 from email.utils import parsedate_to_datetime
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import urlsplit
 
 import msgspec
@@ -64,8 +64,6 @@ ACME server. Without a profile, some servers issue six-day certificates.
 _ACCEPTED_STATUSES = ("processing", "valid")
 _STALE_STEP_ERRORS = ("malformed", "conflict", "orderNotReady")
 """The error types with which ACME servers reject a step that has already been taken."""
-
-T = TypeVar("T")
 
 
 class _DirectoryMeta(msgspec.Struct, rename="camel"):
@@ -385,7 +383,7 @@ def _thumbprint(key: JWKEC) -> str:
     return _base64url(key.public_key().thumbprint())
 
 
-def _decode_json(data: bytes, kind: type[T]) -> T:
+def _decode_json[T](data: bytes, kind: type[T]) -> T:
     return msgspec.json.decode(data, type=kind)
 
 
@@ -603,5 +601,5 @@ def _root_cause_message(error: BaseException) -> str:
 def _parse_http_date_ms(date: str) -> int:
     try:
         return int(parsedate_to_datetime(date).timestamp() * 1000)
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return 0

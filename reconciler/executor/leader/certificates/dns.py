@@ -189,7 +189,7 @@ class DnsChallengeSolver(msgspec.Struct, frozen=True):
     @contextlib.asynccontextmanager
     async def publish_txt_records(
         self, task: str, host: str, order: AcmeOrder
-    ) -> AsyncGenerator[None, None]:
+    ) -> AsyncGenerator[None]:
         """Create the order's TXT records, wait until they are visible, and remove them when it
         finishes.
 
@@ -202,7 +202,7 @@ class DnsChallengeSolver(msgspec.Struct, frozen=True):
                 await self._run_dns_task(task, name, value, "present", order.url)
             await self._wait_for_propagation(name, frozenset(order.txt))
             yield
-        except (asyncio.CancelledError, AcmeUnavailableError, Unavailable):
+        except asyncio.CancelledError, AcmeUnavailableError, Unavailable:
             is_finished = False
             raise
         finally:

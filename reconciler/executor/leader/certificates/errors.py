@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import threading
 from collections.abc import Callable
-from typing import TypeVar
 
 from reconciler.errors import MillError, Unavailable, Unprocessable
 
@@ -67,13 +66,11 @@ class AcmeAccountRejectedError(AcmeRejectedError):
 # Blocking calls run in daemon threads, which are abandoned after a timeout.
 
 
-T = TypeVar("T")
-
 CALL_TIMEOUT_S = 90.0
 """The timeout for one blocking call, which may make several requests."""
 
 
-async def run_in_daemon_thread(call: Callable[[], T]) -> T:
+async def run_in_daemon_thread[T](call: Callable[[], T]) -> T:
     """Run a blocking call in a new daemon thread. Raises AcmeUnavailableError on a timeout.
 
     The event loop's executor is not used: an unresponsive server could occupy all of its few

@@ -83,10 +83,10 @@ async def request_route(
         get = h11.Request(method="GET", target=request.path, headers=headers)
         async with asyncio.timeout(timeout_s):
             status = await send_request(netns_path, address, request.port, get)
-    except (ConnectionError, h11.RemoteProtocolError):
+    except ConnectionError, h11.RemoteProtocolError:
         return RouteResponse("failed", "no HTTP response")
     except TimeoutError:
         return RouteResponse("silent", "no response in time")
-    except (MillError, OSError, h11.LocalProtocolError):
+    except MillError, OSError, h11.LocalProtocolError:
         return RouteResponse("unsent")
     return RouteResponse("passed" if status < 500 else "failed", f"HTTP {status}")

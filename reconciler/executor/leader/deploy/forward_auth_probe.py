@@ -92,7 +92,7 @@ async def probe_forward_auth(netns_path: str, probes: Sequence[_Probe]) -> list[
                 break
             except MillError as error:
                 problem = f"cannot be reached: {error.what}"
-            except (OSError, h11.ProtocolError):
+            except OSError, h11.ProtocolError:
                 problem = "did not send an HTTP response"
         return _ProbeResult(
             f"cannot tell whether {guarded.description} requires credentials: "

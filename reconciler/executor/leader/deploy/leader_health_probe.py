@@ -66,7 +66,7 @@ async def _is_reachable(alloc: Allocation, make_socket: MakeSocket) -> bool:
                 await loop.sock_connect(sock, (alloc.address, alloc.port))
     except ConnectionRefusedError:
         return True  # the host responded, so it is the allocation that refuses
-    except (TimeoutError, OSError):
+    except TimeoutError, OSError:
         return False
     return True
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import grpc
 import msgspec
@@ -30,8 +30,6 @@ if TYPE_CHECKING:
 
 log = structlog.get_logger()
 
-Q = TypeVar("Q")
-A = TypeVar("A")
 
 CA_ASSOCIATED_DATA = b"mill authority 1\n"
 """Prefixes the CA certificate in the encrypted key's associated data, which binds the two together.
@@ -225,7 +223,7 @@ async def renew_node_certificate(
     ).certificate
 
 
-async def _call_with_retry(
+async def _call_with_retry[Q, A](
     address: str,
     node: str,
     credentials: PeerCredentials,

@@ -15,9 +15,9 @@ import socket
 import sys
 from asyncio import base_events, events
 from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine, Generator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
 from functools import partial
-from typing import Any, Literal, TypeVar, TypeVarTuple
+from typing import Any, Literal
 
 import grpc
 import msgspec
@@ -46,19 +46,16 @@ from reconciler.executor.rpc.messages import (
 # killed one is never pumped again, so not even its `finally` blocks run.
 
 
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
-
 MAX_ITERATIONS_PER_PUMP = 5_000
 """The limit on loop iterations without time advancing. Exceeding it indicates a busy loop."""
 
 
-class DeterministicAsyncioTask(asyncio.Task[T]):
+class DeterministicAsyncioTask[T](asyncio.Task[T]):
     """A task hashed by its sequence number, so that a TaskGroup's set has a deterministic order."""
 
     def __init__(
         self,
-        coro: Coroutine[Any, Any, T] | Generator[Any, None, T],
+        coro: Coroutine[Any, Any, T],
         loop: VirtualTimeEventLoop,
         **options: Any,
     ) -> None:
@@ -117,14 +114,14 @@ class VirtualTimeEventLoop(base_events.BaseEventLoop):
         self._pending_tasks: dict[DeterministicAsyncioTask[Any], None] = {}
         self.task_count = 0
         self._on_error = on_error
-        self.set_task_factory(self._make_task)  # type: ignore[arg-type]  # the protocol is looser
+        self.set_task_factory(self._make_task)
         self.set_exception_handler(self._report_exception)
 
     def time(self) -> float:
         """Return the virtual time in seconds since the simulation started."""
         return self._now()
 
-    def call_soon(
+    def call_soon[*Ts](
         self,
         callback: Callable[[*Ts], object],
         *args: *Ts,
@@ -182,7 +179,7 @@ class VirtualTimeEventLoop(base_events.BaseEventLoop):
             return True
         return bool(self._scheduled) and self._scheduled[0].when() <= self._now()
 
-    def _make_task(
+    def _make_task[T](
         self,
         _loop: asyncio.AbstractEventLoop,
         coro: Coroutine[Any, Any, T],
@@ -377,7 +374,7 @@ class SimulatedContainerRuntime:
 
     # Logs
 
-    async def read_logs(self, request: LogRequest) -> AsyncGenerator[bytes, None]:
+    async def read_logs(self, request: LogRequest) -> AsyncGenerator[bytes]:
         """Yield nothing: simulated containers have no logs."""
         no_blocks: tuple[bytes, ...] = ()
         for block in no_blocks:

@@ -52,7 +52,7 @@ class DeployRehearsalRequest(msgspec.Struct, frozen=True):
 
 async def run_rehearsal(
     state: State, admitted: AdmittedDeploy, agents: AgentPool, leader: str, now_ms: int
-) -> AsyncGenerator[RehearsalReport, None]:
+) -> AsyncGenerator[RehearsalReport]:
     """Simulate a deploy in a worker process, and yield a report after each scenario.
 
     Raises Unavailable if the worker fails.

@@ -121,7 +121,7 @@ def _read_pyproject(directory: ProjectDirectory) -> dict[str, object]:
             "python": poetry.get("dependencies", {}).get("python"),
             **pyproject.get("project", {}),
         }
-    except (tomllib.TOMLDecodeError, AttributeError, TypeError):
+    except tomllib.TOMLDecodeError, AttributeError, TypeError:
         return {}
 
 

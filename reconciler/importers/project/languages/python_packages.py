@@ -26,7 +26,7 @@ def list_installed_packages(directory: ProjectDirectory, dependency_file: str) -
     """
     try:
         lines = list(_list_requirements(directory, dependency_file))
-    except (AttributeError, KeyError, TypeError):  # the installer will reject the file too
+    except AttributeError, KeyError, TypeError:  # the installer will reject the file too
         return set()
     packages = set()
     for line in lines:
@@ -101,5 +101,5 @@ def _describe_table(table: Mapping[str, Any] | list[dict[str, Any]]) -> Iterator
 def _read_toml(directory: ProjectDirectory, path: str) -> dict[str, Any]:
     try:
         return tomllib.loads(directory.read_text(path) or "")
-    except (tomllib.TOMLDecodeError, RecursionError):
+    except tomllib.TOMLDecodeError, RecursionError:
         return {}

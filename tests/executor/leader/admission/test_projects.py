@@ -208,7 +208,7 @@ async def test_no_combination_of_new_names_loses_data_or_password_unannounced(
             output = str(
                 (await deploy(harness, text, f"{directory}/{file}.mill", source)).start.warnings
             )
-        except (InvalidManifestError, Conflict, UnsafeDeployError, CommitBlockedError):
+        except InvalidManifestError, Conflict, UnsafeDeployError, CommitBlockedError:
             continue
         case = directory, file, service, prefix, keeps_volume, output
         new = harness.cluster.state

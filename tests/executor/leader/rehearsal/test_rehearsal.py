@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from itertools import islice
 from math import inf
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 import pytest_asyncio
@@ -45,7 +45,6 @@ from tests.git.small_cluster import create_single_node_ledger
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
-T = TypeVar("T")
 OLD, NEW = "1" * 64, "2" * 64
 NODES = ("node-1", "node-2", "node-3")
 
@@ -127,7 +126,7 @@ class RehearsalHarness:
         )[-1]
 
 
-async def run_in_thread(work: Callable[[Path], T]) -> T:
+async def run_in_thread[T](work: Callable[[Path], T]) -> T:
     """Run `work` in a thread, because a simulation has its own event loop."""
     with tempfile.TemporaryDirectory(dir=TMPFS_DIR) as directory:
         return await asyncio.to_thread(work, Path(directory))

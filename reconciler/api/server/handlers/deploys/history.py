@@ -147,7 +147,7 @@ async def _has_empty_plan(ctx: RequestContext, source: Source, commit: str) -> b
             fetched = await dependencies.sources.read_commit(source.name, "", commit)
             request = build_commit_plan_request(ctx.local_cluster_state, source, fetched)
             return keeps_running_versions(await dependencies.deploys.plan(request))
-    except (MillError, TimeoutError):
+    except MillError, TimeoutError:
         return False
 
 

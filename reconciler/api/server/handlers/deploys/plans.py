@@ -145,11 +145,11 @@ async def rehearse_service(ctx: RequestContext, call: rehearsal_calls.RehearseSe
 
 
 async def _stream_rehearsal(
-    ctx: RequestContext, results: AsyncGenerator[RehearsalReport, None]
+    ctx: RequestContext, results: AsyncGenerator[RehearsalReport]
 ) -> Response:
     first = await cancel_on_disconnect(ctx.request, anext(results))
 
-    async def frames() -> AsyncGenerator[bytes, None]:
+    async def frames() -> AsyncGenerator[bytes]:
         yield encode_sse_event("progress", first)
         with contextlib.suppress(Unavailable):  # the rehearsal was interrupted; end the stream
             async for result in results:
@@ -387,7 +387,7 @@ async def deploy_commit_preview(ctx: RequestContext, call: calls.DeployCommitPre
         ctx.request, sources.start_commit_preview(source, commit)
     )
 
-    async def frames() -> AsyncGenerator[bytes, None]:
+    async def frames() -> AsyncGenerator[bytes]:
         async with aclosing(stream_deploy_events(ctx, deploy_id, 0)) as events:
             async for frame in events:
                 yield frame

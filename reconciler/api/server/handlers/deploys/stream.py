@@ -51,7 +51,7 @@ async def start_and_respond(
 
 async def _iter_queue_updates(
     start: Callable[[ProgressCallback], Awaitable[str]],
-) -> AsyncGenerator[PreDeployMessage | str, None]:
+) -> AsyncGenerator[PreDeployMessage | str]:
     """Start a deploy, yield its status updates while it is queued, and finally yield its ID."""
     updates: asyncio.Queue[PreDeployMessage | None] = asyncio.Queue()
     starting = asyncio.ensure_future(start(updates.put_nowait))
@@ -67,9 +67,9 @@ async def _iter_queue_updates(
 async def stream_queued_deploy(
     ctx: RequestContext,
     first: PreDeployMessage | None,
-    steps: AsyncGenerator[PreDeployMessage | str, None],
+    steps: AsyncGenerator[PreDeployMessage | str],
     can_read_output: Callable[[str], bool],
-) -> AsyncGenerator[bytes, None]:
+) -> AsyncGenerator[bytes]:
     """Stream queue and build progress, followed by the deploy's events or the reason why it did not
     start. `can_read_output` selects the workloads whose builds' output is shown.
     """
@@ -134,16 +134,14 @@ async def _started_deploy_response(
     return responses.event_stream_response(ctx, stream_deploy_events(ctx, deploy_id, 0), headers)
 
 
-def stream_deploy_events(
-    ctx: RequestContext, deploy_id: str, after: int
-) -> AsyncGenerator[bytes, None]:
+def stream_deploy_events(ctx: RequestContext, deploy_id: str, after: int) -> AsyncGenerator[bytes]:
     """Return a deploy's events after log index `after`, encoded as server-sent events."""
     return batch_frames(_encode_deploy_events(ctx, deploy_id, after))
 
 
 async def _encode_deploy_events(
     ctx: RequestContext, deploy_id: str, after: int
-) -> AsyncGenerator[bytes, None]:
+) -> AsyncGenerator[bytes]:
     access = LogAccess(ctx.local_cluster_state, ctx.token)
     deploy = ctx.local_cluster_state.deploys.get(deploy_id)
     async for item in follow_deploy_with_progress(ctx.server_dependencies, deploy_id, after):

@@ -52,7 +52,7 @@ async def _describe_effect(ctx: RequestContext, name: str, settings: Collection[
     try:
         async with asyncio.timeout(PLAN_TIMEOUT_S):
             return await _describe_next_deploy(ctx, name, "variables" in settings)
-    except (TimeoutError, Unavailable):
+    except TimeoutError, Unavailable:
         return f"cannot tell yet whether the change applies; check it with: mill git show {name}"
     except MillError as error:
         advice = error.hint or "correct the setting, or push a fix"
