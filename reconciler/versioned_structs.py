@@ -7,20 +7,11 @@ only if its value differs. A class's original fields are always encoded, byte fo
 
 from __future__ import annotations
 
+import annotationlib
 from functools import cache, partial
 from itertools import repeat
 from types import NoneType
-from typing import (
-    Any,
-    Generic,
-    Literal,
-    NamedTuple,
-    TypeVar,
-    cast,
-    get_args,
-    get_origin,
-    get_type_hints,
-)
+from typing import Any, Literal, NamedTuple, cast, get_args, get_origin, get_type_hints
 
 import msgspec
 from msgspec.structs import force_setattr
@@ -44,8 +35,6 @@ DECODE_ERRORS = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 own error.
 """
 
-T = TypeVar("T")
-
 
 class UndecodableDataError(Unprocessable):
     """This version cannot decode stored data.
@@ -56,7 +45,7 @@ class UndecodableDataError(Unprocessable):
     problem_type = "undecodable"
 
 
-class _AddedField(Generic[T]):
+class _AddedField[T]:
     """A marker for a struct field that a later release added. It holds the field's default and the
     data format version that introduced it.
     """
@@ -77,7 +66,7 @@ class _AddedField(Generic[T]):
         return value is None or value in ("", b"", ()) or isinstance(value, dict | list | set)
 
 
-def added_in_format(since: int, default: T) -> T:
+def added_in_format[T](since: int, default: T) -> T:
     """Declare a struct field that was added in data format version `since`, with its default:
     `stop_signal: str = added_in_format(2, "")`.
 
@@ -87,7 +76,7 @@ def added_in_format(since: int, default: T) -> T:
     return cast(T, _AddedField(since, default))
 
 
-def ignorable_by_older_nodes(default: T) -> T:
+def ignorable_by_older_nodes[T](default: T) -> T:
     """Declare an added struct field that every older node may drop, with its default.
 
     Never use it for a field of a spec, because older nodes reject unknown spec fields.
@@ -133,7 +122,7 @@ class _StoredMeta(msgspec.StructMeta):
         added_fields = {
             field: added for base in stored_bases for field, added in base.__later__.items()
         }
-        for field in namespace.get("__annotations__", {}):
+        for field in _read_annotations(namespace):
             value = namespace.get(field, msgspec.NODEFAULT)
             if isinstance(value, _AddedField):
                 added_fields[field], namespace[field] = value, value.default
@@ -149,6 +138,15 @@ class _StoredMeta(msgspec.StructMeta):
         namespace |= {"__later__": added_fields, "__since__": since, "__sparse__": sparse}
         config["omit_defaults"] = True
         return super().__new__(mcs, name, bases, namespace, **config)
+
+
+def _read_annotations(namespace: dict[str, Any]) -> dict[str, Any]:
+    """Return the annotations of a class body, which are deferred unless its module imports
+    `annotations` from `__future__`.
+    """
+    if annotate := annotationlib.get_annotate_from_class_namespace(namespace):
+        return annotationlib.call_annotate_function(annotate, annotationlib.Format.FORWARDREF)
+    return cast(dict[str, Any], namespace.get("__annotations__", {}))
 
 
 def _constant_factory(value: Any) -> Any:
