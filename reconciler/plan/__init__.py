@@ -1,7 +1,8 @@
 """Compute a deploy plan from specs and state, and the leader's other decisions. Pure.
 
 Runs on the leader. Start with `deploy_plan.py`. The package `releases` answers the questions about
-sources and their commits, and `cluster_file` compares the cluster's own settings.
+sources and their commits, `access` those about routes and tokens, and `cluster_file` compares the
+cluster's own settings.
 
 | question | module |
 |---|---|
@@ -29,12 +30,10 @@ sources and their commits, and `cluster_file` compares the cluster's own setting
 | Can a failed watch bring the old version back? | `revert_preparation`, `unproven_releases` |
 | Which request compares two versions? | `route_requests` |
 | What does a source's rollback deploy? | `rollback` |
-| What else does a rollback change? | `rollback_effects`, `kept_routes`, `port_allow_lists` |
+| What else does a rollback change? | `rollback_effects` |
 | Would a service lose its data? | `unsafe_changes` |
 | Whose image is it? | `third_party_services` |
 | Does a new image change the data? | `upgrades`, `database_upgrades`, `upgraded_data_advice` |
-| Which access rules does a rollback keep? | `kept_access_rules`, `access_rules` |
-| Does a login redirect to HTTPS? | `plain_http` |
 | How is a spec stored, or exported? | `spec_commands`, `manifest_export` |
 | What does a rollback with data restore? | `data_rollback` |
 | Which backups are made? | `backups`, `backup_needs`, `implied_backups` |

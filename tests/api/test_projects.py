@@ -8,12 +8,12 @@ from msgspec.structs import replace
 from reconciler.api.calls.exec_sessions import OpenExecSession
 from reconciler.api.client import Client, RequestRejectedError
 from reconciler.api.server.project_filter import make_leftover_filter
-from reconciler.api.server.remaining_tokens import describe_project_tokens
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.project_membership import list_image_repositories
 from reconciler.fsm.state_records import DeployTrigger, Source, Token
 from reconciler.fsm.token_scopes import list_scopes
+from reconciler.plan.access.remaining_tokens import describe_project_tokens
 from tests.api.admission_cluster import (
     MODULE_EVENT_LOOP,
     TEXT_HEADERS,

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import PinnedSecretVersion, RejectedContainers, Revision
 from reconciler.language.spec import HealthCheckSpec, Route, ServiceSpec, hash_container_settings
-from reconciler.plan.kept_routes import describe_kept_rules, with_routes_of
+from reconciler.plan.access.kept_routes import describe_kept_rules, with_routes_of
 from reconciler.plan.releases import container_versions
 from reconciler.plan.releases.versions import WorkloadVersion
 

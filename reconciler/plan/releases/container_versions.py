@@ -24,7 +24,7 @@ from reconciler.language.spec import (
     can_update_without_replacing_containers,
     hash_container_settings,
 )
-from reconciler.plan.port_allow_lists import has_same_routes
+from reconciler.plan.access.port_allow_lists import has_same_routes
 from reconciler.plan.releases.versions import WorkloadVersion
 
 MAX_REJECTED_CONTAINERS = 10

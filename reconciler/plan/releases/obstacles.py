@@ -24,9 +24,9 @@ from reconciler.fsm.state_records import (
     Source,
     SourceDeployHold,
 )
+from reconciler.plan.access.kept_rules import list_login_secrets
 from reconciler.plan.deploy_plan import DeployPlan
 from reconciler.plan.diff import ServiceDiff
-from reconciler.plan.kept_access_rules import list_login_secrets
 from reconciler.plan.releases.commit_deploys import find_last_git_deploy
 from reconciler.plan.releases.history import find_release_history
 from reconciler.plan.releases.hotfix_changes import list_hotfix_obstacles

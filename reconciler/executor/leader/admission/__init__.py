@@ -17,8 +17,7 @@ Runs on the leader. Start with `DeployAdmission._run_stages` in `deploy_admissio
 | What does a rollback request mean? | `rollbacks`, `ambiguous_rollbacks`, `data_rollbacks` |
 | Should the rollback keep its routes? | `rollback_route_advice`, `rollback_access` |
 | **2. May the caller do that?** | `authorize_stage`, `authorization`, `log_exports` |
-| What may a limited caller use? | `token_scope`, `source_resources`, `image_rights` |
-| Which hosts are meant for others? | `reserved_hosts` |
+| What may a limited caller use? | `token_scope`, `source_resources` |
 | Which of its grants apply? | `grant_narrowing` |
 | Does it bypass a source's gates? | `source_protection`, `protected_resources` |
 | **3. Which images does it get?** | `resolve_stage`, `image_selection` |
@@ -27,7 +26,6 @@ Runs on the leader. Start with `DeployAdmission._run_stages` in `deploy_admissio
 | Which manual changes stay? | `kept_changes` |
 | Are its references, ports and certificates usable? | `manifest_checks` |
 | **4. What changes?** | `plan_stage` |
-| Would a second host open a protected path? | `open_paths` |
 | Would a service lose its data? | `unsafe_deploys` |
 | May a commit be deployed? | `git_commit_safety_checks`, `cancelled_changes` |
 | Would a commit undo a hotfix? | `hotfix_protection`, `hotfix_comparison`, `hotfix_commits` |

@@ -18,7 +18,7 @@ from reconciler.executor.leader.admission.change_requests import (
 from reconciler.executor.leader.admission.source_protection import can_restore_hotfixes
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, Revision, Service
-from reconciler.plan.kept_access_rules import RESTORE_OPTION
+from reconciler.plan.access.kept_rules import RESTORE_OPTION
 from reconciler.plan.releases.history import Release, find_release_history
 from reconciler.plan.releases.rollback_targets import (
     find_previous_revision,

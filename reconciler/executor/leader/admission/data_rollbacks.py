@@ -14,12 +14,12 @@ from reconciler.executor.leader.admission.rollbacks import (
 )
 from reconciler.executor.leader.admission.stage_types import DeployIntent
 from reconciler.fsm.state import State
-from reconciler.plan.data_rollback import DataRollbackPlan, plan_data_rollback
-from reconciler.plan.kept_access_rules import (
+from reconciler.plan.access.kept_rules import (
     advise_on_restoring,
     format_restore_commands,
     keep_access_rules,
 )
+from reconciler.plan.data_rollback import DataRollbackPlan, plan_data_rollback
 from reconciler.plan.releases.running_deploys import can_cancel, describe_activity
 
 

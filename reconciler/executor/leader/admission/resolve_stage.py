@@ -33,6 +33,7 @@ from reconciler.executor.leader.admission.unchanged_builds import with_earlier_c
 from reconciler.fsm.state import State
 from reconciler.language.cache_control import list_shared_cache_warnings
 from reconciler.language.spec import Workload
+from reconciler.plan.access.plain_http import with_recordable_plain_http
 from reconciler.plan.cpu_origin import with_cpu_origin
 from reconciler.plan.declared_secrets import with_declared_secret_versions
 from reconciler.plan.diff import (
@@ -41,7 +42,6 @@ from reconciler.plan.diff import (
     new_seccomp_profile_warning,
     with_default_seccomp_profile,
 )
-from reconciler.plan.plain_http import with_recordable_plain_http
 from reconciler.plan.probe_hosts import keep_restored_probe_host
 from reconciler.plan.releases.image_rebuilds import UNPATCHED_IMAGE, predates_rebuild
 from reconciler.plan.standby_choice import with_recordable_standby

@@ -11,12 +11,12 @@ from msgspec.structs import replace
 from reconciler.errors import Conflict
 from reconciler.executor.leader.admission.stage_types import DeployIntent
 from reconciler.fsm.state import State
-from reconciler.plan.diff import DesiredService
-from reconciler.plan.kept_access_rules import (
+from reconciler.plan.access.kept_rules import (
     KeptAccessRules,
     advise_on_restoring,
     find_restored_spec_hash,
 )
+from reconciler.plan.diff import DesiredService
 
 
 def with_kept_rules(

@@ -9,8 +9,8 @@ from collections.abc import Iterator, Mapping
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Revision
 from reconciler.language.spec import ServiceSpec
-from reconciler.plan.kept_routes import MAX_LISTED_ROUTES
-from reconciler.plan.port_allow_lists import map_allow_lists
+from reconciler.plan.access.kept_routes import MAX_LISTED_ROUTES
+from reconciler.plan.access.port_allow_lists import map_allow_lists
 from reconciler.plan.releases.container_versions import has_same_containers
 from reconciler.plan.releases.hotfixes import join_with_limit
 from reconciler.plan.releases.rollback_targets import find_previous_revision

@@ -10,7 +10,7 @@ from reconciler.language.read import ManifestReadResult
 from reconciler.language.routes import ROUTE_SCHEMA
 from reconciler.language.source_text_and_errors import Problem
 from reconciler.language.spec import Route, ServiceSpec
-from reconciler.plan.access_rules import (
+from reconciler.plan.access.route_rules import (
     RouteOwners,
     find_serving_host,
     find_serving_route,

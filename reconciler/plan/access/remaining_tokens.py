@@ -5,15 +5,15 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterable
 
-from reconciler.api.server.user_access import (
+from reconciler.fsm.project_membership import list_project_workloads
+from reconciler.fsm.state import State
+from reconciler.fsm.state_records import Token
+from reconciler.plan.access.user_access import (
     has_expired,
     list_created_tokens,
     list_owned_tokens,
     list_tokens_with_similar_names,
 )
-from reconciler.fsm.project_membership import list_project_workloads
-from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Token
 
 TOKEN_ID_PREFIX = "t-"  # noqa: S105
 """Every ID has this prefix, except that of the cluster's first token, which no user has created."""

@@ -8,7 +8,11 @@ from msgspec.structs import replace
 
 from reconciler.language.routes import ROUTE_SCHEMA
 from reconciler.language.spec import Route, ServiceSpec
-from reconciler.plan.port_allow_lists import format_allow_list, keep_allow_lists, map_allow_lists
+from reconciler.plan.access.port_allow_lists import (
+    format_allow_list,
+    keep_allow_lists,
+    map_allow_lists,
+)
 from reconciler.plan.probe_hosts import select_probe_host
 from reconciler.plan.releases.hotfixes import join_with_limit
 

@@ -23,7 +23,8 @@ from reconciler.language.spec import (
     referenced_service_names,
     spec_hash,
 )
-from reconciler.plan.access_rules import (
+from reconciler.plan.access.kept_routes import describe_kept_rules
+from reconciler.plan.access.route_rules import (
     AccessRule,
     RouteOwners,
     find_serving_host,
@@ -32,7 +33,6 @@ from reconciler.plan.access_rules import (
     group_routes_by_host,
     with_access_rule,
 )
-from reconciler.plan.kept_routes import describe_kept_rules
 from reconciler.plan.releases.commit_deploys import list_removed_services
 from reconciler.plan.releases.versions import get_restored_spec
 from reconciler.plan.spec_commands import build_store_spec_commands

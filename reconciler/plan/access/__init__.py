@@ -1,0 +1,13 @@
+"""Decide who may reach a route, and what a limited token or source may use. Pure.
+
+| question | module |
+|---|---|
+| Which rule applies to a host and a path? | `route_rules` |
+| Does a deploy leave a protected path open on another host? | `open_paths` |
+| Does a route redirect to HTTPS? | `plain_http` |
+| Which rules does a rollback keep? | `kept_rules`, with `kept_routes` and `port_allow_lists` |
+| Which hosts and images may a limited token or source use? | `reserved_hosts`, `image_rights` |
+| Which tokens are a user's, and which stay valid? | `user_access`, `remaining_tokens` |
+
+`fsm.token_scopes` says which workloads a token covers.
+"""
