@@ -22,7 +22,7 @@ from reconciler.fsm.state_records import (
 )
 from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.language.spec import ServiceSpec
-from reconciler.plan.backups import missing_image_hints, services_awaiting_image_restore
+from reconciler.plan.backups.images import missing_image_hints, services_awaiting_image_restore
 from reconciler.plan.capacity import find_node_for_replica
 from reconciler.plan.diff import outdated_secret_warnings
 from reconciler.plan.lingering import is_last_resort

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from reconciler.alarms.alarm import Alarm, format_name_list, make_alarm
 from reconciler.fsm.state import State
 from reconciler.language.alarm_kinds import AlarmKind
+from reconciler.plan.backups.migrations import describe_wait_of_deploy
 from reconciler.plan.drain import describe_cancelled_moves
-from reconciler.plan.migrations_and_dumps import describe_wait_of_deploy
 from reconciler.plan.releases.running_deploys import describe_activity
 
 STALL_THRESHOLD_MS = 30 * 60_000

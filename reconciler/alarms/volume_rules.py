@@ -15,12 +15,22 @@ from reconciler.fsm.state_records import (
     is_repository_tracked,
 )
 from reconciler.language.alarm_kinds import AlarmKind
-from reconciler.plan import backups
-from reconciler.plan.backup_verification import (
+from reconciler.plan.backups.images import workloads_whose_image_has_no_backup
+from reconciler.plan.backups.policies import (
+    NO_STORE_HINT,
+    NO_STORE_MESSAGE,
+    find_backup_policy,
+    list_volumes_that_lack_a_store,
+)
+from reconciler.plan.backups.problems import (
+    BackupProblem,
+    find_backup_problems,
+    find_overdue_nightly_backups,
+)
+from reconciler.plan.backups.verification import (
     find_newest_verified_backup,
     find_verification_problem,
 )
-from reconciler.plan.implied_backups import find_overdue_nightly_backups
 from reconciler.plan.repository_repair import advise_repository_repair
 from reconciler.plan.volume_recovery import list_volume_outcomes
 from reconciler.plan.volumes import requested_volume_size, unpersisted_data_warnings
@@ -36,7 +46,7 @@ def evaluate_backup_alarms(
     state: State, observed: AlarmEvaluationInputs, now_ms: int
 ) -> Iterator[Alarm]:
     subjects = {CLUSTER_BACKUP_KEY: "cluster", IMAGES_BACKUP_KEY: "images"}
-    problems = backups.find_backup_problems(state, now_ms)
+    problems = find_backup_problems(state, now_ms)
     for overdue in (*problems, *find_overdue_nightly_backups(state, now_ms)):
         command = (
             ""
@@ -71,19 +81,19 @@ def evaluate_backup_alarms(
                     headline=f"a backup of volume {name} failed its test",
                     command=f"mill volume verify {name}",
                 )
-    if names := backups.list_volumes_that_lack_a_store(state, now_ms):
+    if names := list_volumes_that_lack_a_store(state, now_ms):
         yield make_alarm(
             AlarmKind.BACKUP,
             "store",
             "soon",
-            f"the data in {format_name_list(names)} is not backed up: {backups.NO_STORE_MESSAGE}; "
-            f"{backups.NO_STORE_HINT}, or write backup = false in a volume that needs no backup",
+            f"the data in {format_name_list(names)} is not backed up: {NO_STORE_MESSAGE}; "
+            f"{NO_STORE_HINT}, or write backup = false in a volume that needs no backup",
             impact="all data in these volumes, if their disk fails",
             headline="some volumes have no backup",
         )
     yield from _evaluate_repository_alarms(state)
     images_without_backup = (
-        backups.workloads_whose_image_has_no_backup(state)
+        workloads_whose_image_has_no_backup(state)
         if observed.separate_machines and state.store is None
         else []
     )
@@ -93,7 +103,7 @@ def evaluate_backup_alarms(
             "images",
             "soon",
             f"the images of {format_name_list(images_without_backup)} exist only in "
-            f"this cluster and have no backup: {backups.NO_STORE_MESSAGE}; {backups.NO_STORE_HINT}",
+            f"this cluster and have no backup: {NO_STORE_MESSAGE}; {NO_STORE_HINT}",
             impact="these images are lost if all nodes are lost",
             headline="some images have no backup",
         )
@@ -129,14 +139,14 @@ def _advise_on_failed_test(state: State, volume: str) -> str:
             "to load this dump, deploy a corrected service or a `restore_command`; for backups "
             "that need no load, remove `dump` or `command` to copy the files"
         )
-    if (policy := backups.find_backup_policy(state, volume)) and policy.backup.check:
+    if (policy := find_backup_policy(state, volume)) and policy.backup.check:
         advice = f"if `check` failed on sound data, correct that command; otherwise, {advice}"
     if verified := find_newest_verified_backup(state.backups[volume]):
         advice += f"; the newest verified backup: mill volume restore {volume} --at {verified}"
     return advice
 
 
-def _describe_backup_problem(problem: backups.BackupProblem) -> str:
+def _describe_backup_problem(problem: BackupProblem) -> str:
     subject = {CLUSTER_BACKUP_KEY: "the cluster state", IMAGES_BACKUP_KEY: "the images"}.get(
         problem.volume, f"volume {problem.volume}"
     )

@@ -11,7 +11,7 @@ from reconciler.executor.agent.backups.cluster_backups import fetch_cluster_back
 from reconciler.executor.agent.backups.restic import ResticRepository
 from reconciler.executor.leader.cluster_backup import decrypt_backup
 from reconciler.executor.leader.cluster_rebuild import explain_unreadable_backup
-from reconciler.executor.leader.volumes.backup_scheduler import CLUSTER_REPOSITORY_NAME
+from reconciler.executor.leader.volumes.backup_job_requests import CLUSTER_REPOSITORY_NAME
 from reconciler.language.backups import parse_backup_location
 
 

@@ -22,7 +22,7 @@ from reconciler.ledger.last_known_state import load_last_known_state
 from reconciler.machine import user_data
 from reconciler.node.config import NodeConfig
 from reconciler.node.membership_tracking import is_node_marked_removed
-from reconciler.plan.backups import find_backup_location
+from reconciler.plan.backups.policies import find_backup_location
 from reconciler.plan.capacity import find_node_for_task_run
 from reconciler.plan.placement_constraints import common_eligible_nodes
 from reconciler.plan.public_hosts import list_public_hosts

@@ -19,7 +19,7 @@ cluster's own settings.
 | What is wrong with a placement? | `placement_constraints`, `replica_spread` |
 | In which order are replicas replaced? | `rollout_strategy`, `stop_first`, `worker_order` |
 | How long must new replicas stay healthy? | `bake` |
-| What waits for what? | `dependency_order`, `migrations_and_dumps` |
+| What waits for what? | `dependency_order` |
 | How long may a start or a stop take? | `first_starts`, `alloc_stops` |
 | Does a replica serve, and how is it probed? | `serving`, `probe_hosts`, `lingering` |
 | When is a replica restarted? | `restart_policy` |
@@ -36,10 +36,6 @@ cluster's own settings.
 | Does a new image change the data? | `upgrades`, `database_upgrades`, `upgraded_data_advice` |
 | How is a spec stored, or exported? | `spec_commands`, `manifest_export` |
 | What does a rollback with data restore? | `data_rollback` |
-| Which backups are made? | `backups`, `backup_needs`, `implied_backups` |
-| Which backups are tested and kept? | `backup_verification`, `backup_retention` |
-| Which data has no backup? | `unprotected_volumes`, `dump_warnings` |
-| What may a restore bring back? | `restore_warnings`, `restored_passwords` |
 | How is a damaged hosted repository replaced? | `repository_repair` |
 | How does a lost cluster return? | `cluster_rebuild`, `volume_recovery`, `restore_placement` |
 | Which DNS records must follow a move? | `public_hosts` |

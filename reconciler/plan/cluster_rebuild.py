@@ -18,18 +18,19 @@ from reconciler.fsm.state_records import (
     persistent_volumes,
 )
 from reconciler.language.spec import ServiceSpec, TaskSpec
-from reconciler.plan.backup_needs import mounts_by_volume
-from reconciler.plan.backups import find_backup_policy, missing_image_hints
-from reconciler.plan.capacity import find_node_for_replica_or_none, find_node_for_task_run
-from reconciler.plan.deploy_plan import group_by_dependency_level
-from reconciler.plan.maintenance import format_maintenance_warning, list_maintenance_modes
-from reconciler.plan.restart_policy import CRASH_LOOP_STARTS, USUAL_DEADLINE_MS
-from reconciler.plan.restore_warnings import (
+from reconciler.plan.backups.images import missing_image_hints
+from reconciler.plan.backups.needs import mounts_by_volume
+from reconciler.plan.backups.policies import find_backup_policy
+from reconciler.plan.backups.restore_warnings import (
     find_migrations_newer_than,
     list_differences_from_backup,
     warn_about_secrets_newer_than_backup,
 )
-from reconciler.plan.restored_passwords import find_outdated_passwords, list_kept_secrets
+from reconciler.plan.backups.restored_passwords import find_outdated_passwords, list_kept_secrets
+from reconciler.plan.capacity import find_node_for_replica_or_none, find_node_for_task_run
+from reconciler.plan.deploy_plan import group_by_dependency_level
+from reconciler.plan.maintenance import format_maintenance_warning, list_maintenance_modes
+from reconciler.plan.restart_policy import CRASH_LOOP_STARTS, USUAL_DEADLINE_MS
 from reconciler.plan.volume_recovery import VolumeOutcome, list_volume_outcomes
 from reconciler.plan.volumes import start_blocked_reason
 

@@ -22,13 +22,13 @@ from reconciler.fsm.state_records import (
     persistent_volumes,
 )
 from reconciler.language.spec import ServiceSpec, TaskSpec, referenced_service_names
-from reconciler.plan.backups import NO_STORE_HINT, NO_STORE_MESSAGE, find_backup
-from reconciler.plan.declared_secrets import secret_versions_for_service_rollback
-from reconciler.plan.diff import DesiredService
-from reconciler.plan.restore_warnings import (
+from reconciler.plan.backups.policies import NO_STORE_HINT, NO_STORE_MESSAGE, find_backup
+from reconciler.plan.backups.restore_warnings import (
     find_migrations_newer_than,
     warn_about_secrets_newer_than_backup,
 )
+from reconciler.plan.declared_secrets import secret_versions_for_service_rollback
+from reconciler.plan.diff import DesiredService
 from reconciler.plan.rollback_effects import describe_changed_mounts
 from reconciler.plan.tasks import DesiredTask
 from reconciler.plan.upgrades import (

@@ -24,7 +24,11 @@ from reconciler.fsm.state_records import (
 from reconciler.fsm.upgrade_records import MANIFEST_ORIGINS
 from reconciler.language.image_tags import parse_written_tag
 from reconciler.language.spec import ServiceSpec, Workload
-from reconciler.plan.backup_needs import IMPLIED_BACKUP_FORMAT, is_backup_declined, mounts_by_volume
+from reconciler.plan.backups.needs import (
+    IMPLIED_BACKUP_FORMAT,
+    is_backup_declined,
+    mounts_by_volume,
+)
 from reconciler.plan.third_party_services import (
     find_revisions_that_followed_tag,
     has_implied_upgrades,

@@ -10,7 +10,8 @@ from msgspec.structs import replace
 from reconciler.fsm.apply_volumes import deploy_using_volumes, services_using_volumes
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import VolumeBackups, VolumeRecord, VolumeRecovery
-from reconciler.plan.backups import NO_STORE_MESSAGE, services_awaiting_image_restore
+from reconciler.plan.backups.images import services_awaiting_image_restore
+from reconciler.plan.backups.policies import NO_STORE_MESSAGE
 from reconciler.plan.restore_placement import RestorePlacement, plan_restored_services
 
 VolumeOutcomeStatus = Literal["held", "restoring", "waiting", "restored", "empty", "failed"]

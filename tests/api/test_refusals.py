@@ -18,8 +18,8 @@ from reconciler.api.client.join import fetch_cluster_ca
 from reconciler.errors import MillError
 from reconciler.executor.containerd.client import ContainerdClient
 from reconciler.executor.leader.cluster_backup import create_backup
+from reconciler.executor.leader.volumes.backup_job_client import BackupJobClient
 from reconciler.executor.leader.volumes.backup_operations import BackupOperations
-from reconciler.executor.leader.volumes.backup_scheduler import BackupJobClient
 from reconciler.executor.rpc.messages import BackupJobReport
 from reconciler.executor.rpc.peer_client import BACKUP_JOB_RPC, PeerClient
 from reconciler.executor.storage.disk_space_guard import DiskSpaceGuard

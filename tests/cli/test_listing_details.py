@@ -8,8 +8,8 @@ from typing import cast
 import pytest
 from msgspec.structs import replace
 
+from reconciler.executor.leader.volumes.backup_job_client import BackupJobClient
 from reconciler.executor.leader.volumes.backup_operations import BackupOperations
-from reconciler.executor.leader.volumes.backup_scheduler import BackupJobClient
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import DeployTrigger, Source, Task
 from reconciler.language.spec import Route, TaskSpec

@@ -27,7 +27,7 @@ from reconciler.language.spec import JOB_STOP_TIMEOUT_MS
 from reconciler.log_export import exporter
 from reconciler.node import local_restarts
 from reconciler.plan import lingering, resource_reservations
-from reconciler.plan.migrations_and_dumps import GIVE_WAY_AFTER_MS
+from reconciler.plan.backups.migrations import GIVE_WAY_AFTER_MS
 from reconciler.plan.releases import retention
 from tests.docs.pages import read_page
 

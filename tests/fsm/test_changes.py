@@ -21,11 +21,11 @@ from reconciler.fsm.events import ClusterEventData
 from reconciler.fsm.state_records import BackupSnapshot, DeployTrigger, PinnedSecretVersion
 from reconciler.language.read import read_manifest
 from reconciler.language.spec import ProjectAlias, ServiceSpec
+from reconciler.plan.backups.restore_warnings import warn_about_secrets_newer_than_backup
 from reconciler.plan.releases.change_history import (
     find_last_change_before_alarm,
     list_cluster_changes,
 )
-from reconciler.plan.restore_warnings import warn_about_secrets_newer_than_backup
 from tests.fsm.machine import FsmDriver, make_cluster, make_service
 
 COMMIT_ORIGIN = DeployTrigger(

@@ -8,7 +8,7 @@ from random import Random
 import pytest
 
 from reconciler.fsm.state_records import BackupSnapshot
-from reconciler.plan.backup_retention import find_surplus_backups
+from reconciler.plan.backups.retention import find_surplus_backups
 
 pytestmark = pytest.mark.stored_data
 

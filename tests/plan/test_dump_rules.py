@@ -8,7 +8,8 @@ from msgspec.structs import replace
 from reconciler.executor.leader.volumes.backup_operations import _has_replaced_data
 from reconciler.fsm import state_records as r
 from reconciler.language.spec import TaskSpec, Volume, VolumeBackupSpec
-from reconciler.plan import data_rollback, migrations_and_dumps
+from reconciler.plan import data_rollback
+from reconciler.plan.backups import migrations
 from tests.plan.watched_release import DEPLOY, RUNNING, edit_release
 
 DATA = Volume(name="data", path="/data", backup=VolumeBackupSpec(dump="postgres"))
@@ -43,8 +44,8 @@ def with_backup(spec):
 )
 def test_only_the_dump_of_a_running_database_holds_locks(edits, has_dump, holds_locks):
     state = edit_release(MIGRATING | edits)
-    assert migrations_and_dumps._has_dump(state, "data") is has_dump
-    assert migrations_and_dumps._may_hold_locks(state, "data") is holds_locks
+    assert migrations._has_dump(state, "data") is has_dump
+    assert migrations._may_hold_locks(state, "data") is holds_locks
 
 
 @pytest.mark.parametrize(
@@ -60,9 +61,9 @@ def test_only_the_dump_of_a_running_database_holds_locks(edits, has_dump, holds_
     ],
 )
 def test_earlier_migration_goes_first_unless_it_needs_the_backup(fields, deploy, expected):
-    migration = migrations_and_dumps._Migration(DEPLOY, "migrate", {"data"}, 99, 0, False)
+    migration = migrations._Migration(DEPLOY, "migrate", {"data"}, 99, 0, False)
     job = replace(JOB, deploy=deploy)
-    assert migrations_and_dumps._goes_first(migration._replace(**fields), "data", job) is expected
+    assert migrations._goes_first(migration._replace(**fields), "data", job) is expected
 
 
 @pytest.mark.parametrize(
@@ -80,8 +81,8 @@ def test_earlier_migration_goes_first_unless_it_needs_the_backup(fields, deploy,
 def test_scheduled_dump_gives_way_once_after_two_minutes(edits, fields, expected):
     backups = {"data": r.VolumeBackups(job=replace(JOB, **fields))}
     state = edit_release(MIGRATING | edits | {"state.backups": backups})
-    assert migrations_and_dumps.must_dump_give_way(state, "data", 120_200) is expected
-    assert not migrations_and_dumps.must_dump_give_way(state, "files", 120_200)
+    assert migrations.must_dump_give_way(state, "data", 120_200) is expected
+    assert not migrations.must_dump_give_way(state, "files", 120_200)
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from reconciler.plan.dump_warnings import warn_about_incomplete_dumps
+from reconciler.plan.backups.dump_warnings import warn_about_incomplete_dumps
 from tests.cli.conftest import CliRunner, offline
 from tests.language.manifests import read_texts
 

@@ -11,12 +11,12 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import BackupSnapshot, BackupStore, EncryptedText
 from reconciler.language.spec import ServiceSpec
-from reconciler.plan.backup_retention import DAY_MS, find_surplus_backups
-from reconciler.plan.backups import list_volumes_that_lack_a_store
-from reconciler.plan.implied_backups import (
+from reconciler.plan.backups.policies import list_volumes_that_lack_a_store
+from reconciler.plan.backups.problems import find_overdue_nightly_backups
+from reconciler.plan.backups.retention import DAY_MS, find_surplus_backups
+from reconciler.plan.backups.schedule import (
     FIRST_RETRY_DELAY_MS,
     find_implied_due_ms,
-    find_overdue_nightly_backups,
     list_automatic_backups,
 )
 from reconciler.plan.same_version import is_same_declared_spec

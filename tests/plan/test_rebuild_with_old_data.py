@@ -24,11 +24,11 @@ from reconciler.language.spec import (
     spec_hash,
 )
 from reconciler.ledger.replicated_state import Ledger
-from reconciler.plan.cluster_rebuild import assess_rebuild, is_complete, list_data_mismatches
-from reconciler.plan.restore_warnings import (
+from reconciler.plan.backups.restore_warnings import (
     warn_about_migrations_newer_than_data,
     warn_about_secrets_newer_than_backup,
 )
+from reconciler.plan.cluster_rebuild import assess_rebuild, is_complete, list_data_mismatches
 from reconciler.util.containment import FailureTracker
 from tests.plan.cluster import PlanningCluster, make_service
 from tests.plan.rebuild_from_backups import back_up, rebuild

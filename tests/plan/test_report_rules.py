@@ -10,7 +10,7 @@ from reconciler.api.types.release_gates import GatedCommitRow
 from reconciler.cli.commands.release_gates import _find_commit_to_review
 from reconciler.executor.leader.admission.production_host_warnings import _describe_renamed_hosts
 from reconciler.executor.leader.admission.rollbacks import _advise_on_revert
-from reconciler.executor.leader.volumes.backup_scheduler import _format_restore_command
+from reconciler.executor.leader.volumes.backup_job_requests import _format_restore_command
 from reconciler.fsm import events
 from reconciler.fsm import state_records as r
 from reconciler.git.forges.commit_status_reporter import _is_cancelled_preview

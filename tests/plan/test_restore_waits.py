@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from reconciler.alarms.stalled_operation_rules import evaluate_stalled_operation_alarms
 from reconciler.fsm.state_records import BackupJob, TaskChange, VolumeBackups, VolumeRecord
 from reconciler.language.spec import TaskSpec, Volume, VolumeBackupSpec
-from reconciler.plan.migrations_and_dumps import describe_wait_of_deploy
+from reconciler.plan.backups.migrations import describe_wait_of_deploy
 from tests.plan.watched_release import DEPLOY, RUNNING, edit_release
 
 DAY_MS = 86_400_000

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import BackupSnapshot, BackupStore, EncryptedText, VolumeBackups
 from reconciler.language.spec import ServiceSpec, Volume, can_update_without_replacing_containers
-from reconciler.plan.unprotected_volumes import (
+from reconciler.plan.backups.unprotected_volumes import (
     estimate_loss_of_node,
     find_unprotected_volumes,
     same_disk_backup_warnings,

@@ -58,7 +58,7 @@ from reconciler.fsm.state_records import (
 )
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.net.addresses import ClusterAddressPlan
-from reconciler.plan.backups import workloads_whose_image_has_no_backup
+from reconciler.plan.backups.images import workloads_whose_image_has_no_backup
 from reconciler.versioned_structs import (
     DECODE_ERRORS,
     VersionedStruct,

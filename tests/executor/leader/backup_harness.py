@@ -9,8 +9,9 @@ from pathlib import Path
 
 import pytest
 
+from reconciler.executor.leader.volumes.backup_job_client import BackupJobClient
 from reconciler.executor.leader.volumes.backup_operations import BackupOperations
-from reconciler.executor.leader.volumes.backup_scheduler import BackupJobClient, BackupLoop
+from reconciler.executor.leader.volumes.backup_scheduler import BackupLoop
 from reconciler.executor.requests import BackupJobProgress
 from reconciler.executor.rpc.peer_client import PeerClient
 from reconciler.fsm import commands as c

@@ -18,7 +18,7 @@ from reconciler.executor.leader.container_start_request import alloc_start_reque
 from reconciler.executor.rpc.messages import StartRequest
 from reconciler.fsm import commands as c
 from reconciler.language.spec import ServiceSpec, TaskSpec, can_update_without_replacing_containers
-from reconciler.plan import backups
+from reconciler.plan.backups.policies import scheduled_backup_policies
 from reconciler.plan.tasks import next_due_time_ms
 from tests.docs.pages import find_inline_code, parse_python, read_page
 from tests.fsm.machine import make_cluster
@@ -40,7 +40,7 @@ READ_BY = {
     "service.disposable_paths": "executor/leader/volumes/rescue_advice.py",
     "service.standby": "plan/standby_choice.py",
     "service.watch_errors": "plan/error_rate_rollback.py",
-    "volume.backup": "plan/backup_needs.py",
+    "volume.backup": "plan/backups/needs.py",
     "service.pull": "executor/leader/admission/image_resolver.py",
     "service.follow": "git/sources/image_tag_updates.py",
     "task.pull": "executor/leader/admission/image_resolver.py",
@@ -126,7 +126,7 @@ def compute_effects(spec: ServiceSpec | TaskSpec) -> Any:
     return (
         request and msgspec.structs.replace(request, digest=""),
         build_edge_routing_table(machine.state),
-        backups.scheduled_backup_policies(machine.state),
+        scheduled_backup_policies(machine.state),
         due,
     )
 

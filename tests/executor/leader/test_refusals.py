@@ -12,8 +12,8 @@ import pytest
 from reconciler.errors import MillError, Unavailable
 from reconciler.executor.leader.agent_connections import AgentPool
 from reconciler.executor.leader.image_replication import RunningImageReplicator
+from reconciler.executor.leader.volumes.backup_job_client import BackupJobClient
 from reconciler.executor.leader.volumes.backup_operations import BackupOperations
-from reconciler.executor.leader.volumes.backup_scheduler import BackupJobClient
 from reconciler.executor.rpc.messages import BackupJobReport
 from reconciler.executor.rpc.peer_client import BACKUP_JOB_RPC, PeerClient
 from reconciler.executor.storage.image_push import ImageRpcClient

@@ -35,7 +35,8 @@ from reconciler.fsm.state_records import (
     BackupJobKind,
     VolumeBackups,
 )
-from reconciler.plan.backups import restorable_volumes, workloads_whose_image_has_no_backup
+from reconciler.plan.backups.images import workloads_whose_image_has_no_backup
+from reconciler.plan.backups.policies import restorable_volumes
 
 
 async def download_cluster_backup(

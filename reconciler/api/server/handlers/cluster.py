@@ -44,11 +44,14 @@ from reconciler.executor.leader.reservation_warnings import warn_about_reservati
 from reconciler.executor.leader.volumes.rescue_advice import list_status_warnings
 from reconciler.executor.leader.volumes.volume_work import iter_volume_work
 from reconciler.fsm.state import State
+from reconciler.plan.backups.unprotected_volumes import (
+    find_unprotected_volumes,
+    same_disk_backup_warnings,
+)
 from reconciler.plan.maintenance import format_maintenance_warning, list_maintenance_modes
 from reconciler.plan.placement_constraints import misplaced_service_warnings
 from reconciler.plan.releases.watch_scope import list_watched_services, list_watched_workers
 from reconciler.plan.replica_spread import unspread_service_warnings
-from reconciler.plan.unprotected_volumes import find_unprotected_volumes, same_disk_backup_warnings
 from reconciler.util.containment import list_contained, map_contained
 
 

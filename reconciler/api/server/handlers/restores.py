@@ -25,8 +25,8 @@ from reconciler.executor.leader.cluster_backup import (
     restore_backup,
 )
 from reconciler.executor.leader.cluster_rebuild import explain_unreadable_backup
+from reconciler.executor.leader.volumes.backup_job_client import BackupJobFailedError
 from reconciler.executor.leader.volumes.backup_operations import BackupOperations
-from reconciler.executor.leader.volumes.backup_scheduler import BackupJobFailedError
 from reconciler.fsm.backup_contents import BackupContents
 from reconciler.fsm.cluster_restore import (
     ClusterRestore,
@@ -43,7 +43,7 @@ from reconciler.fsm.commands import (
 )
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import BackupStore
-from reconciler.plan.backups import missing_image_hints, services_awaiting_image_restore
+from reconciler.plan.backups.images import missing_image_hints, services_awaiting_image_restore
 from reconciler.plan.volume_recovery import list_volume_outcomes
 
 

@@ -34,7 +34,7 @@ from reconciler.fsm.display_messages import format_stored_reason_for_display
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Task, TaskRun
 from reconciler.fsm.unknown_runs import may_be_running
-from reconciler.plan.migrations_and_dumps import describe_run_wait_for_dump
+from reconciler.plan.backups.migrations import describe_run_wait_for_dump
 from reconciler.util.containment import map_contained
 
 MAX_LISTED_RUNS = 200

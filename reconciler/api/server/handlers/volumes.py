@@ -44,18 +44,18 @@ from reconciler.executor.rpc.messages import OrphanedVolumeReport
 from reconciler.fsm.apply_volumes import services_using_volumes
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import VolumeBackups, VolumeRecord, persistent_volumes
-from reconciler.plan.backup_needs import mounts_by_volume, needs_backup
-from reconciler.plan.backup_verification import (
-    find_backup_kept_beyond_limit,
-    find_verification_problem,
-)
-from reconciler.plan.backups import find_nightly_backups
-from reconciler.plan.first_starts import is_volume_in_deploy
-from reconciler.plan.restore_warnings import (
+from reconciler.plan.backups.needs import mounts_by_volume, needs_backup
+from reconciler.plan.backups.policies import find_nightly_backups
+from reconciler.plan.backups.restore_warnings import (
     warn_about_migrations_newer_than_data,
     warn_about_secrets_newer_than_backup,
 )
-from reconciler.plan.unprotected_volumes import estimate_loss_of_node
+from reconciler.plan.backups.unprotected_volumes import estimate_loss_of_node
+from reconciler.plan.backups.verification import (
+    find_backup_kept_beyond_limit,
+    find_verification_problem,
+)
+from reconciler.plan.first_starts import is_volume_in_deploy
 from reconciler.plan.upgrades import find_upgrades_by_backup
 from reconciler.plan.volume_recovery import describe_holds
 from reconciler.plan.volumes import (

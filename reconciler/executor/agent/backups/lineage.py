@@ -24,7 +24,7 @@ from reconciler.executor.agent.backups.restic import (
 )
 from reconciler.executor.rpc.messages import VolumeBackupRequest
 from reconciler.fsm.state_records import BackupSnapshot
-from reconciler.plan.backup_retention import find_surplus_backups
+from reconciler.plan.backups.retention import find_surplus_backups
 
 OWNER_TAG_PREFIX = "owner="
 """The prefix of the tag that names the cluster which wrote a snapshot, from 0.10.0 on."""

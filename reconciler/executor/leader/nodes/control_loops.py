@@ -29,7 +29,7 @@ from reconciler.fsm.commands import RecordDrift
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Allocation, persistent_volumes
 from reconciler.ledger.replicated_state import Ledger
-from reconciler.plan.backups import unhealthy_services_using_volume
+from reconciler.plan.backups.policies import unhealthy_services_using_volume
 from reconciler.plan.drain import (
     describe_cancelled_moves,
     drain_moves_in_progress,

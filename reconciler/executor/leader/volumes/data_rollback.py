@@ -15,11 +15,11 @@ from reconciler.errors import MillError, Unavailable
 from reconciler.executor.leader.container_start_request import encrypted_registry_credentials
 from reconciler.executor.leader.deploy.rollout import ReplicaHealthTracker, ServiceRollout
 from reconciler.executor.leader.deploy.stage_context import DeployContext, DeployFailedError
-from reconciler.executor.leader.volumes.backup_operations import BackupOperations
-from reconciler.executor.leader.volumes.backup_scheduler import (
+from reconciler.executor.leader.volumes.backup_job_requests import (
     backup_repository_config,
     build_backup_job_request,
 )
+from reconciler.executor.leader.volumes.backup_operations import BackupOperations
 from reconciler.executor.leader.volumes.upgrade_backups import (
     announce,
     back_up_before_upgrades,
@@ -39,7 +39,7 @@ from reconciler.fsm.state_records import (
     VolumeBackups,
 )
 from reconciler.ledger.replicated_state import ProposalRejectedError
-from reconciler.plan.backups import find_backup_location, find_backup_policy_in_deploys
+from reconciler.plan.backups.policies import find_backup_location, find_backup_policy_in_deploys
 from reconciler.util.asyncio_helpers import completes_within
 
 STOP_TIMEOUT_S = 120.0

@@ -22,13 +22,13 @@ from reconciler.executor.requests import BackupJobProgress
 from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import VolumeBackups, VolumeRecord, VolumeRecovery
-from reconciler.plan.backups import NO_STORE_HINT, NO_STORE_MESSAGE
-from reconciler.plan.restore_warnings import (
+from reconciler.plan.backups.policies import NO_STORE_HINT, NO_STORE_MESSAGE
+from reconciler.plan.backups.restore_warnings import (
     list_differences_from_backup,
     warn_about_migrations_newer_than_data,
     warn_about_secrets_newer_than_backup,
 )
-from reconciler.plan.restored_passwords import list_kept_secrets
+from reconciler.plan.backups.restored_passwords import list_kept_secrets
 from reconciler.plan.volume_recovery import VolumeOutcome, list_volume_outcomes
 from reconciler.plan.volumes import volume_not_found_error
 

@@ -13,12 +13,12 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.apply_volumes import describe_held_volume
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, DeployFailure, VolumeBackups
-from reconciler.plan.backups import (
+from reconciler.plan.backups.policies import (
     NO_STORE_MESSAGE,
     find_backup_location,
     find_backup_policy,
-    format_time,
 )
+from reconciler.plan.backups.problems import format_time
 from reconciler.plan.upgrades import (
     MAX_OPTIONAL_BACKUP_SILENCE_S,
     add_upgrade_record,

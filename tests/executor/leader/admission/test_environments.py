@@ -12,7 +12,7 @@ from reconciler.executor.leader.admission.environments import find_environment_s
 from reconciler.executor.leader.admission.production_host_warnings import (
     running_production_host_warnings,
 )
-from reconciler.executor.leader.volumes.backup_scheduler import build_backup_job_request
+from reconciler.executor.leader.volumes.backup_job_requests import build_backup_job_request
 from reconciler.executor.leader.volumes.restore_from_other_volume import (
     check_can_restore_from_other_volume,
     restore_from_other_volume_warnings,
@@ -31,8 +31,8 @@ from reconciler.fsm.state_records import (
 )
 from reconciler.git.sources.preview_decisions import RefWithHeadCommit, plan_previews
 from reconciler.language.source_text_and_errors import InvalidManifestError
+from reconciler.plan.backups.restore_warnings import warn_about_migrations_newer_than_data
 from reconciler.plan.resource_reservations import is_preview_workload
-from reconciler.plan.restore_warnings import warn_about_migrations_newer_than_data
 from reconciler.plan.warning_labels import list_warning_labels
 from tests.edge.dns.lookups import resolve_in_state
 from tests.executor.admission_harness import (

@@ -11,9 +11,9 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.events import DeployFailedEvent, DeployWarningEvent
 from reconciler.fsm.state_records import DeployFailure
 from reconciler.language.spec import ServiceSpec, Volume
+from reconciler.plan.backups.unprotected_volumes import find_unprotected_volumes
 from reconciler.plan.deploy_plan import make_deploy_plan
 from reconciler.plan.diff import DesiredService
-from reconciler.plan.unprotected_volumes import find_unprotected_volumes
 from tests.executor.world import ExecutorCluster, service, task, virtual_time_world
 
 DATA = (Volume(name="data", path="/data", size_bytes=1 << 20),)

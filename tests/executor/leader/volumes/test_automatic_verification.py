@@ -19,7 +19,7 @@ from reconciler.executor.rpc.messages import Heartbeat, MachineUsage, VolumeSpac
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import BackupStore, EncryptedText
 from reconciler.language.spec import VERIFY_NEVER_MS, Device
-from reconciler.plan.backup_verification import (
+from reconciler.plan.backups.verification import (
     find_backup_kept_beyond_limit,
     find_backup_to_verify,
     find_verification_problem,

@@ -14,7 +14,7 @@ from reconciler.alarms.restore_rules import evaluate_rival_alarms
 from reconciler.executor.agent.backups.cluster_backups import RECENT_CLUSTER_BACKUPS
 from reconciler.executor.agent.backups.lineage import build_missed_backup_tags
 from reconciler.executor.agent.backups.restic import ResticSnapshot
-from reconciler.executor.leader.volumes.backup_scheduler import build_backup_job_request
+from reconciler.executor.leader.volumes.backup_job_requests import build_backup_job_request
 from reconciler.executor.rpc.messages import BackupJobReport, VolumeBackupRequest
 from reconciler.fsm import commands as c
 from reconciler.fsm.state import State

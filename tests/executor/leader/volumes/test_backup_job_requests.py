@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from reconciler.errors import Unprocessable
-from reconciler.executor.leader.volumes.backup_scheduler import (
+from reconciler.executor.leader.volumes.backup_job_requests import (
     BackupJobNotReadyError,
     backup_repository_config,
     build_backup_job_request,

@@ -17,7 +17,6 @@ from reconciler.executor.agent.backups import file_backups
 from reconciler.executor.leader.cluster_backup import create_backup
 from reconciler.executor.leader.volumes.new_volume_restores import restore_new_volumes
 from reconciler.executor.leader.volumes.recovery_operations import RecoveryOperations
-from reconciler.executor.leader.volumes.store_changes import find_due_first_backups
 from reconciler.executor.leader.volumes.volume_work import cancel_work
 from reconciler.executor.requests import BackupJobProgress
 from reconciler.executor.rpc.messages import ClusterBackupRequest, VolumeBackupRequest
@@ -34,10 +33,14 @@ from reconciler.fsm.state_records import (
     VolumeRecovery,
 )
 from reconciler.language.spec import Volume, VolumeBackupSpec
-from reconciler.plan.backups import find_backup_problems
-from reconciler.plan.implied_backups import FIRST_RETRY_DELAY_MS
+from reconciler.plan.backups.problems import find_backup_problems
+from reconciler.plan.backups.schedule import FIRST_RETRY_DELAY_MS
+from reconciler.plan.backups.store_changes import find_due_first_backups
+from reconciler.plan.backups.unprotected_volumes import (
+    estimate_loss_of_node,
+    find_unprotected_volumes,
+)
 from reconciler.plan.releases.change_history import list_cluster_changes
-from reconciler.plan.unprotected_volumes import estimate_loss_of_node, find_unprotected_volumes
 from reconciler.util.clock import format_rfc3339
 from tests.executor.agent import backup_node
 from tests.executor.leader.backup_harness import DAY_MS, TIMEOUT_S, BackupHarness, backup_harness
@@ -136,7 +139,7 @@ async def test_volume_without_a_block_is_backed_up_nightly_and_paused_once_a_nig
 async def test_job_that_keeps_raising_fails_and_does_not_block_the_next_one(
     backup_harness: BackupHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    module = "reconciler.executor.leader.volumes.backup_scheduler"
+    module = "reconciler.executor.leader.volumes.backup_job_driver"
     backup_harness.start_leader()
     with monkeypatch.context() as patch:
         patch.setattr(f"{module}.RETRY_DELAY_S", 0.01)

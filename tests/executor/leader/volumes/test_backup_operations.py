@@ -11,15 +11,15 @@ import pytest
 from msgspec.structs import replace
 
 from reconciler.errors import Conflict, MillError, NotFound, Unavailable, Unprocessable
+from reconciler.executor.leader.volumes.backup_job_client import BackupJobClient
 from reconciler.executor.leader.volumes.backup_operations import BackupOperations
-from reconciler.executor.leader.volumes.backup_scheduler import BackupJobClient
 from reconciler.executor.leader.volumes.recovery_operations import RecoveryOperations
 from reconciler.executor.rpc.messages import BackupJobReport
 from reconciler.executor.rpc.peer_client import BACKUP_JOB_RPC, PeerClient
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import IMAGES_BACKUP_KEY, BackupSnapshot, Preview, VolumeRecovery
 from reconciler.language.spec import EnvironmentAlias, EnvVar, SecretRef, Volume, VolumeBackupSpec
-from reconciler.plan.backups import NO_STORE_MESSAGE
+from reconciler.plan.backups.policies import NO_STORE_MESSAGE
 from tests.executor.world import service, task, virtual_time_world, world
 from tests.support.fake_replica import memory_ledger
 

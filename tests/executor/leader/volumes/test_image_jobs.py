@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from reconciler.alarms.inputs import AlarmEvaluationInputs, ReportedNodeHealth
 from reconciler.alarms.rules import evaluate_alarms
-from reconciler.executor.leader.volumes.backup_scheduler import (
+from reconciler.executor.leader.volumes.backup_job_requests import (
     ImageRestorePendingError,
     build_backup_job_request,
 )

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from reconciler.executor.agent.container_runtime_interface import ContainerExit
 from reconciler.fsm import commands as c
 from reconciler.fsm.events import DeployWarningEvent
-from reconciler.plan.migrations_and_dumps import (
+from reconciler.plan.backups.migrations import (
     GIVE_WAY_AFTER_MS,
     describe_wait_of_deploy,
     must_dump_give_way,

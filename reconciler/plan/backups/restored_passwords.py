@@ -21,7 +21,7 @@ from reconciler.language.spec import (
     container_secret_names,
     referenced_service_names,
 )
-from reconciler.plan.backups import find_backup_policy
+from reconciler.plan.backups.policies import find_backup_policy
 
 _PASSWORD_RE = re.compile(r"(?i)pass(word|wd|phrase)?(?![a-z])|pwd")
 _URL_RE = re.compile(r"(?i)(url|uri|dsn)(?![a-z])")

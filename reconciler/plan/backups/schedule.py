@@ -5,25 +5,18 @@ Specs do not record this default, so it covers volumes that were deployed before
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import VolumeBackups
 from reconciler.language.spec import VolumeBackupSpec
-from reconciler.plan.backup_needs import IMPLIED_BACKUP_FORMAT
-from reconciler.plan.backup_retention import DAY_MS
-from reconciler.plan.backup_verification import find_competing_work
-from reconciler.plan.backups import (
-    BackupProblem,
-    backup_schedule_start_ms,
-    describe_missed_backup,
+from reconciler.plan.backups.needs import IMPLIED_BACKUP_FORMAT
+from reconciler.plan.backups.policies import (
     find_backup_policy,
     find_nightly_backups,
     scheduled_backup_policies,
     unhealthy_services_using_volume,
 )
+from reconciler.plan.backups.verification import find_competing_work
 from reconciler.plan.tasks import latest_due_time_ms
-from reconciler.util.containment import contain
 
 NIGHTLY_SCHEDULE = "0 3 * * *"
 FIRST_RETRY_DELAY_MS = 5 * 60_000
@@ -51,15 +44,13 @@ def find_implied_due_ms(state: State, name: str, settings: VolumeBackupSpec, now
     if record is None or not record.has_data or record.is_held:
         return 0
     backups = state.backups.get(name, VolumeBackups())
-    due_ms = 0 if settings.schedule else _find_missed_night_ms(state, name, settings, now_ms)
+    due_ms = 0 if settings.schedule else find_missed_night_ms(state, name, settings, now_ms)
     if not due_ms and (_is_retry_due(backups, now_ms) or _has_given_way(state, name, settings)):
         due_ms = max(now_ms, backups.due_ms + 1)  # the log accepts each due time only once
-    return 0 if not due_ms or _find_obstacle(state, name, settings) else due_ms
+    return 0 if not due_ms or find_obstacle(state, name, settings) else due_ms
 
 
-def _find_missed_night_ms(
-    state: State, name: str, settings: VolumeBackupSpec, until_ms: int
-) -> int:
+def find_missed_night_ms(state: State, name: str, settings: VolumeBackupSpec, until_ms: int) -> int:
     """Return the last night up to `until_ms` for which no backup has started, or 0.
 
     A night before the upgrade does not count, or its backups would pause services during the day.
@@ -89,7 +80,7 @@ def _has_given_way(state: State, name: str, settings: VolumeBackupSpec) -> bool:
     return not has_ended and all(snapshot.at_ms < due_ms for snapshot in backups.snapshots)
 
 
-def _find_obstacle(state: State, name: str, settings: VolumeBackupSpec) -> str:
+def find_obstacle(state: State, name: str, settings: VolumeBackupSpec) -> str:
     """Return why an implied backup of a volume must wait, or ""."""
     node = state.volumes[name].node
     if node not in state.nodes or state.nodes[node].status == "down":
@@ -102,27 +93,10 @@ def _find_obstacle(state: State, name: str, settings: VolumeBackupSpec) -> str:
     return work and f"it waits for {work}"
 
 
-def find_overdue_nightly_backups(state: State, now_ms: int) -> Iterator[BackupProblem]:
-    """Yield a problem for each nightly backup that could not start for a whole day.
-
-    Waiting behind the node's other nightly backups is none, and neither is a dump of a service
-    that was scaled to zero.
+def backup_schedule_start_ms(state: State, name: str) -> int:
+    """Return the time from which to look for a volume's next scheduled backup: its creation or its
+    last scheduled backup, whichever is later.
     """
-    jobs = (backups.job for backups in state.backups.values())
-    queues = {job.node for job in jobs if job and job.is_implied}
-    for name, settings in () if state.drill else find_nightly_backups(state).items():
-        with contain("volume", name):
-            record = state.volumes[name]
-            if record.node in queues or state.backups.get(name, VolumeBackups()).failure:
-                continue
-            due_ms = _find_missed_night_ms(state, name, settings, now_ms - DAY_MS)
-            obstacle = _find_obstacle(state, name, settings) if due_ms else ""
-            if obstacle and not _is_scaled_to_zero(state, name):
-                problem = describe_missed_backup(state, name, due_ms)
-                yield problem._replace(text=f"{problem.text}; {obstacle}")
-
-
-def _is_scaled_to_zero(state: State, volume: str) -> bool:
-    policy = find_backup_policy(state, volume)
-    spec = state.live_spec(policy.service) if policy else None
-    return spec is not None and not spec.replicas
+    record = state.volumes.get(name)
+    backups = state.backups.get(name, VolumeBackups())
+    return max(backups.due_ms, record.made_ms if record else 0)

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import BackupJob
-from reconciler.plan.backups import (
+from reconciler.plan.backups.policies import (
     find_backup_in_previous_store,
     find_backup_location,
     find_volumes_to_back_up_in_new_store,

@@ -10,8 +10,8 @@ from reconciler.fsm.apply_volumes import services_using_volumes
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import VolumeBackups
 from reconciler.language.spec import ServiceAddressRef, TaskSpec
-from reconciler.plan.backups import find_backup
-from reconciler.plan.restored_passwords import list_secrets_of_data, list_unapplied_secrets
+from reconciler.plan.backups.policies import find_backup
+from reconciler.plan.backups.restored_passwords import list_secrets_of_data, list_unapplied_secrets
 from reconciler.util.clock import format_rfc3339
 
 

@@ -14,7 +14,7 @@ from reconciler.fsm.apply_volumes import deploy_using_volumes
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import BackupJob, Task, TaskChange, TaskRun, persistent_volumes
 from reconciler.language.spec import Volume
-from reconciler.plan.backups import find_backup_policy
+from reconciler.plan.backups.policies import find_backup_policy
 from reconciler.plan.needed_services import iter_needed_services
 from reconciler.plan.upgrades import list_missing_backups
 

@@ -8,8 +8,8 @@ from typing import NamedTuple
 from reconciler.fsm.apply_backups import restored_lineage_id
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import CLUSTER_BACKUP_KEY, VolumeBackups, VolumeRecord
-from reconciler.plan.backup_needs import mounts_by_volume, needs_backup
-from reconciler.plan.backups import (
+from reconciler.plan.backups.needs import mounts_by_volume, needs_backup
+from reconciler.plan.backups.policies import (
     NO_STORE_HINT,
     NO_STORE_MESSAGE,
     find_backup_in_previous_store,

@@ -19,9 +19,9 @@ from reconciler.fsm.state_records import (
     persistent_volumes,
 )
 from reconciler.language.spec import VERIFY_MONTHLY_MS, VERIFY_NEVER_MS
-from reconciler.plan.backup_retention import find_surplus_backups
-from reconciler.plan.backups import find_backup_policy
-from reconciler.plan.migrations_and_dumps import find_migrated_volumes
+from reconciler.plan.backups.migrations import find_migrated_volumes
+from reconciler.plan.backups.policies import find_backup_policy
+from reconciler.plan.backups.retention import find_surplus_backups
 from reconciler.plan.upgrades import list_pinned_backups
 
 MAX_DEFAULT_VERIFY_BYTES = 10_000_000_000
