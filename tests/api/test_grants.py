@@ -8,9 +8,9 @@ from starlette.requests import Request
 
 from reconciler.api.server.endpoint_definitions import RequestContext
 from reconciler.api.server.piped_output import list_runs_with_hidden_output
+from reconciler.executor.leader.admission.image_rights import find_rights_of_build
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import DeployTrigger, Grant, Source
-from reconciler.plan.access.image_rights import find_rights_of_build
 from tests.api.admission_cluster import MODULE_EVENT_LOOP, admission_cluster, parser_pool
 from tests.api.granted_projects import (
     BLOG_STAGING,

@@ -17,7 +17,7 @@ Runs on the leader. Start with `DeployAdmission._run_stages` in `deploy_admissio
 | What does a rollback request mean? | `rollbacks`, `ambiguous_rollbacks`, `data_rollbacks` |
 | Should the rollback keep its routes? | `rollback_route_advice`, `rollback_access` |
 | **2. May the caller do that?** | `authorize_stage`, `authorization`, `log_exports` |
-| What may a limited caller use? | `token_scope`, `source_resources` |
+| What may a limited caller use? | `token_scope`, `source_resources`, `image_rights` |
 | Which of its grants apply? | `grant_narrowing` |
 | Does it bypass a source's gates? | `source_protection`, `protected_resources` |
 | **3. Which images does it get?** | `resolve_stage`, `image_selection` |

@@ -14,6 +14,7 @@ from reconciler.executor.leader.admission.change_requests import (
     RollbackRequest,
     SourceRollbackRequest,
 )
+from reconciler.executor.leader.admission.image_rights import find_rights_of_build
 from reconciler.executor.leader.admission.token_scope import OutsideTokenScopeError
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm import commands as c
@@ -28,7 +29,6 @@ from reconciler.fsm.state_records import (
 from reconciler.fsm.token_scopes import limit_to_project, limit_to_services, list_scopes
 from reconciler.language.preview_rewriting import PreviewNamespace
 from reconciler.language.source_text_and_errors import InvalidManifestError
-from reconciler.plan.access.image_rights import find_rights_of_build
 from reconciler.plan.capacity import PreviewQuotaExceededError
 from tests.executor.admission_harness import PINNED, AdmissionHarness, service_manifest
 from tests.executor.leader.helpers import record_push
