@@ -13,8 +13,6 @@ from typing import Literal, NamedTuple, assert_never
 
 import msgspec
 
-from reconciler.importers.known_images import ImageDefaults
-from reconciler.importers.third_party_images import ThirdPartyImage, find_third_party_image
 from reconciler.importers.yaml_loader import (
     ProjectFiles,
     YamlMapping,
@@ -26,6 +24,7 @@ from reconciler.importers.yaml_loader import (
     scalar_text,
 )
 from reconciler.language.formatter import format_manifest
+from reconciler.language.known_images import KnownImage, find_third_party_image
 from reconciler.language.project_settings import ProjectSettings
 from reconciler.language.shared_limits_and_parsers import MAX_REPLICAS, NAME_RE
 
@@ -823,7 +822,7 @@ class ImportedService(msgspec.Struct):
     table: YamlMapping
     project: ProjectImportContext
     block: ManifestOutputBlock
-    known: ImageDefaults = msgspec.field(default_factory=ImageDefaults)
+    known: KnownImage = msgspec.field(default_factory=KnownImage)
     base: str = ""
     """The image used to look up defaults: the service's own, or the base image of its build."""
     runs_image_server: ServerVerdict = "yes"
@@ -845,7 +844,7 @@ class ImportedService(msgspec.Struct):
     """Whether the team builds the image outside this file, as for a role of Kamal."""
 
     @property
-    def third_party_image(self) -> ThirdPartyImage | None:
+    def third_party_image(self) -> KnownImage | None:
         """The known app or database that the service runs, or None if it may be the team's own."""
         if self.is_own_image or self.get_yaml_node("build") is not None:
             return None

@@ -8,61 +8,13 @@ from typing import Literal, NamedTuple
 
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import persistent_volumes
+from reconciler.language.known_images import DatabaseVersion, image_base_name, parse_database_image
 from reconciler.language.spec import ServiceSpec
 from reconciler.plan.diff import ServiceDiff
 
 UPGRADE_GUIDE = "docs/guides/database-upgrades.md"
 
-_NAME_PATTERN_BY_ENGINE = {
-    "PostgreSQL": r"(percona-distribution-)?postgres(ql)?(-repmgr|-ssl)?|postgis|pgrouting|pgvector"
-    r"|pgvecto-rs|vchord-postgres|timescaledb(-ha|-postgis)?|paradedb|citus|spilo",
-    "MySQL": r"mysql(-server)?|percona(-server)?",
-    "MariaDB": r"mariadb(-galera)?",
-    "MongoDB": r"mongo(db)?(-(community|enterprise)-server)?|percona-server-mongodb",
-    "Redis": "redis",
-}
-_NAME_VERSION_PATTERN = r"(-(?P<version>\d{2,4})(-\w+)?)?"
-"""A version in the image's name, as in `spilo-16` and `mysql-80-c9s`."""
-_EXTENSION_TAG_RE = re.compile(r"pgvecto.*|vchord.*|timescaledb.*|paradedb|citus")
-"""The images whose tag starts with the version of an extension, not of the database."""
 _DATA_PATH_RE = re.compile(r"postgres|pgdata|pgsql|mysql|mariadb|mongo|^/data/db")
-
-
-class DatabaseVersion(NamedTuple):
-    """A database and the numbers that decide its data format, as far as its image's name has them.
-
-    `major` is (16,) for PostgreSQL 16.4, (8, 4) for MySQL 8.4.2, (8,) for `mysql:8`, and () for
-    `latest`.
-    """
-
-    engine: str
-    major: tuple[int, ...]
-
-    def describe(self) -> str:
-        return f"{self.engine} {'.'.join(map(str, self.major)) or '(version unknown)'}"
-
-
-def parse_database_image(image: str) -> DatabaseVersion | None:
-    """Return the database that an image reference names, or None for any other image."""
-    name, _, tag = image.partition("@")[0].rpartition("/")[2].lower().partition(":")
-    for engine, pattern in _NAME_PATTERN_BY_ENGINE.items():
-        match = re.fullmatch(f"({pattern}){_NAME_VERSION_PATTERN}", name)
-        if match is None:
-            continue
-        in_name = match["version"] or ""
-        if engine == "Redis":
-            return DatabaseVersion(engine, _leading_numbers(in_name or tag)[:1])
-        if engine != "PostgreSQL":
-            split = 2 if engine == "MariaDB" else 1
-            text = f"{in_name[:split]}.{in_name[split:]}" if in_name else tag
-            return DatabaseVersion(engine, _leading_numbers(text))
-        if marked := re.search(r"(?:^|[-_])pg(\d[\d.]*)", tag):
-            tag = marked[1]
-        elif _EXTENSION_TAG_RE.fullmatch(name):
-            tag = ""
-        numbers = _leading_numbers(in_name or tag)
-        return DatabaseVersion(engine, numbers[:1] if numbers >= (10,) else numbers)
-    return None
 
 
 def has_same_data_format(image: str, other: str) -> bool:
@@ -70,15 +22,9 @@ def has_same_data_format(image: str, other: str) -> bool:
 
     Other databases, and PostgreSQL's extensions, make no such promise for a downgrade.
     """
-    names = {item.partition("@")[0].rpartition("/")[2].partition(":")[0] for item in (image, other)}
     version = parse_database_image(image)
-    is_plain = names <= {"postgres", "postgresql"}
+    is_plain = {image_base_name(image), image_base_name(other)} <= {"postgres", "postgresql"}
     return is_plain and bool(version and version.major) and version == parse_database_image(other)
-
-
-def _leading_numbers(tag: str) -> tuple[int, ...]:
-    match = re.match(r"v?(\d{1,2})(?:\.(\d+))?(?:$|[-_.]|beta|rc)", tag)
-    return tuple(int(number) for number in match.groups() if number) if match else ()
 
 
 class MajorVersionChange(NamedTuple):

@@ -11,8 +11,8 @@ from itertools import pairwise
 from reconciler.fsm.images import strip_cluster_registry_prefix
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Revision, persistent_volumes
+from reconciler.language.known_images import parse_database_image
 from reconciler.language.spec import ServiceSpec, Workload
-from reconciler.plan.database_upgrades import parse_database_image
 
 
 def has_implied_upgrades(spec: Workload | None) -> bool:

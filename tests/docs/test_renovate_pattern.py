@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from reconciler.plan.database_upgrades import parse_database_image
+from reconciler.language.known_images import parse_database_image
 from tests.docs.renovate_guide import DATABASES, OTHER_APPS, read_settings
 
 MANIFEST = """

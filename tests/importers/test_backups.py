@@ -15,7 +15,11 @@ SETTINGS = {"postgres": PG, "mysql": MYSQL, "mongodb": MONGO}
 @pytest.mark.parametrize(
     ("image", "settings", "dump"),
     [
-        *((item.image, SETTINGS[item.dump], item.dump) for item in DATABASE_SERVERS if item.dump),
+        *(
+            (item.image, SETTINGS[item.known.dump], item.known.dump)
+            for item in DATABASE_SERVERS
+            if item.known.dump
+        ),
         ("public.ecr.aws/docker/library/postgres:16-alpine", PG, "postgres"),
         ("localhost:5000/postgis/postgis:16-3.4", PG, "postgres"),
         ("pgvector/pgvector:pg17", PG, "postgres"),

@@ -95,7 +95,7 @@ def test_app_lists_its_own_data_and_only_its_database(
         ("image: keycloak/keycloak, command: start-dev", ()),
         (
             "image: grafana/grafana, depends_on: [db, own], environment: {GF_DATABASE_HOST: own}",
-            ("own-data", "web-data"),
+            ("own-data",),
         ),
     ],
 )
@@ -145,7 +145,7 @@ def test_known_app_keeps_its_files_on_persistent_volumes(
 
 
 def test_known_app_without_a_place_for_its_data_gets_a_todo() -> None:
-    assert "neither a volume nor" in import_todos(stack("web: {image: metabase/metabase}"))
+    assert "neither a volume nor" in import_todos(stack("web: {image: miniflux/miniflux}"))
     for text in (
         stack("web: {image: metabase/metabase, environment: {MB_DB_HOST: db}}", DATABASE),
         stack("web: {image: metabase/metabase, environment: {MB_DB_HOST: db.example.org}}"),

@@ -14,7 +14,7 @@ import stat
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from reconciler.executor.containerd import file_kinds
+from reconciler.executor.containerd import database_formats
 from reconciler.executor.containerd.written_files import MAX_DEPTH
 
 _DIRECTORY_FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
@@ -47,32 +47,32 @@ class RescueMerge:
     def _merge_directory(self, source: Path, target: int) -> None:
         names = {path.name for path in source.iterdir() if is_restorable(path)}
         existing = set(os.listdir(target))
-        if file_kinds.is_database_directory(names):
+        if database_formats.identify_database_directory(names):
             if not self._replaces_databases:
                 self._leave_out(source, is_database=True)
                 return
-            if file_kinds.is_database_directory(existing):
+            if database_formats.identify_database_directory(existing):
                 for name in existing:
                     _remove(target, name)
                 existing.clear()
-        elif file_kinds.is_database_directory(existing) or (
+        elif database_formats.identify_database_directory(existing) or (
             len(source.parts) - len(self._source.parts) > MAX_DEPTH
         ):
             self._leave_out(source)
             return
         for name in sorted(names):
-            owner = file_kinds.strip_journal_suffix(name)
-            if owner != name and file_kinds.is_database_file(source / owner):
+            owner = database_formats.strip_journal_suffix(name)
+            if owner != name and database_formats.is_database_file(source / owner):
                 continue  # it goes with its database
             if owner != name and owner in existing and owner not in names:
                 self._leave_out(source / name)  # another database would replay this journal
-            elif file_kinds.is_database_file(source / name):
+            elif database_formats.is_database_file(source / name):
                 self._add_database(source / name, target, names, existing)
             else:
                 self._add_entry(source / name, target)
 
     def _add_database(self, path: Path, target: int, names: set[str], existing: set[str]) -> None:
-        group = {path.name + suffix for suffix in ("", *file_kinds.JOURNAL_SUFFIXES)}
+        group = {path.name + suffix for suffix in ("", *database_formats.JOURNAL_SUFFIXES)}
         if self._replaces_databases:
             for name in group & existing:
                 _remove(target, name)

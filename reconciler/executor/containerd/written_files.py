@@ -19,7 +19,7 @@ from typing import Literal
 
 import msgspec
 
-from reconciler.executor.containerd import file_kinds
+from reconciler.executor.containerd import database_formats, file_kinds
 from reconciler.executor.containerd.rescue_record import WrittenDatabase
 from reconciler.executor.containerd.rootfs import OverlayFileEntry, find_overlay_directory_entry
 from reconciler.util.linux_syscalls import read_birth_time_ns
@@ -211,7 +211,7 @@ class WrittenFileSearch:
                 return  # overlayfs also copies a file for chown, or if it is opened for writing
         directory.file_sizes[name] = status.st_blocks * 512
         directory.bytes += directory.file_sizes[name]
-        owner = file_kinds.strip_journal_suffix(name)
+        owner = database_formats.strip_journal_suffix(name)
         if file_kinds.DISPOSABLE_FILE_RE.fullmatch(name) or (owner != name and not status.st_size):
             return
         owner_path = file.path.removesuffix(name) + owner
@@ -221,13 +221,13 @@ class WrittenFileSearch:
         is_database = (
             period > 0
             and not file_kinds.SAMPLE_FILE_RE.fullmatch(name)
-            and file_kinds.is_database_file(owner_path)
+            and database_formats.is_database_file(owner_path)
         )
         if period % 2 or is_database or (period and self._was_written_while_healthy(file, status)):
             directory.data_files.add(owner if is_database else name)
             directory.has_data = True
             directory.has_database |= is_database
-            if is_database and file_kinds.has_sqlite_header(owner_path):
+            if is_database and database_formats.identify_database_file(owner_path) == "SQLite":
                 self._sqlite_files.add(directory.path / owner)
         elif file_kinds.CODE_FILE_RE.fullmatch(name) and status.st_size:
             directory.has_generated_code = True
@@ -242,7 +242,7 @@ class WrittenFileSearch:
     def _select(self, directory: WrittenDirectory) -> Iterator[DirectoryToRescue]:
         """Yield the topmost directories that a volume may cover, and the data outside them."""
         children = [child for child in directory.children if child.has_data]
-        is_database = file_kinds.is_database_directory(directory.file_sizes)
+        is_database = bool(database_formats.identify_database_directory(directory.file_sizes))
         if self._can_be_volume(directory, children):
             yield DirectoryToRescue(
                 directory.path, directory.bytes, directory.has_database or is_database
@@ -304,11 +304,11 @@ class WrittenFileSearch:
                     pending.append(entry)
                     continue
                 is_seed = parent is directory.image and name in directory.data_files
-                database = entry.layer_paths[0].parent / file_kinds.strip_journal_suffix(name)
+                database = entry.layer_paths[0].parent / database_formats.strip_journal_suffix(name)
                 if file_kinds.CODE_FILE_RE.fullmatch(name) or not (
                     is_seed
                     or file_kinds.SAMPLE_FILE_RE.fullmatch(name)
-                    or file_kinds.is_database_file(database)
+                    or database_formats.is_database_file(database)
                 ):
                     return "code"
                 content = "samples"

@@ -8,7 +8,7 @@ from reconciler.importers.compose.dockerfiles import dockerfile_base_images
 from reconciler.importers.compose.external_networks import list_external_networks
 from reconciler.importers.compose.jobs import declared_dependencies
 from reconciler.importers.compose.ports import find_upstream_services, read_mounted_files
-from reconciler.importers.known_images import DATASTORE_PORTS
+from reconciler.importers.known_ports import DATASTORE_PORTS
 from reconciler.importers.manifest_writer import (
     TODO_PREFIX,
     ImportedService,

@@ -6,27 +6,18 @@ import re
 
 from reconciler.importers.compose.image_server import read_server_settings
 from reconciler.importers.compose.mounts import persistent_volumes
-from reconciler.importers.known_images import image_base_name
 from reconciler.importers.manifest_writer import ImportedService, ManifestOutputBlock, OutputValue
-from reconciler.importers.third_party_images import REGISTRY_PREFIX_RE
 from reconciler.language.dump_obstacles import find_dump_obstacle
+from reconciler.language.known_images import REGISTRY_PREFIX_RE, image_base_name
 
-_PROVEN_IMAGES = {
-    "postgres": "postgres",
-    "postgis/postgis": "postgres",
-    "pgvector/pgvector": "postgres",
-    "mariadb": "mariadb",
-    "mysql": "mysql",
-    "mongo": "mongodb",
-}
-"""The `dump` of each image that has a row in tests/proof/databases.py."""
+_PROVEN_IMAGES = ("postgres", "postgis/postgis", "pgvector/pgvector", "mariadb", "mysql", "mongo")
+"""The images that have a row in tests/proof/databases.py."""
 _OLD_VERSION_RE = re.compile(r"(mariadb:(5|10\.[0-3])|mysql:5|mongo:[23]|postgres:[89])\b")
 _UNPROVEN_MODE_RE = re.compile(
     r"(?im)^[^#\n]*(wsrep|group[-_]replication|_MASTER_HOST=|pg_basebackup|primary_conninfo"
     r"|require(TLS|SSL)|skip[-_]grant[-_]tables|[-_ ]read[-_]only\b)"
 )
 _MONGODB_CONFIG_RE = re.compile(r"(^|\s)(--config|-f)\b")
-_DATABASE_PORTS = (5432, 3306, 27017)
 _MYSQL_ROOT_VARIABLES = (
     *("MARIADB_ROOT_PASSWORD", "MARIADB_ROOT_PASSWORD_FILE", "MARIADB_ALLOW_EMPTY_ROOT_PASSWORD"),
     *("MYSQL_ROOT_PASSWORD", "MYSQL_ROOT_PASSWORD_FILE", "MYSQL_ALLOW_EMPTY_PASSWORD"),
@@ -86,14 +77,14 @@ def _holds_database(service: ImportedService, volume: ManifestOutputBlock) -> bo
         return False
     if env.get("PGDATA") and service.known.program == "postgres":
         return f"{env['PGDATA']}/".startswith(path)
-    is_server = service.known.port in _DATABASE_PORTS or "mongo" in image_base_name(service.base)
+    is_server = bool(service.known.dump) or "mongo" in image_base_name(service.base)
     return is_server and path.startswith(_DATABASE_DATA_DIRS)
 
 
 def _choose_dump(service: ImportedService, volume: ManifestOutputBlock) -> dict[str, OutputValue]:
     """Return the attributes that dump a database, or add a TODO about the copy of its files."""
     image = REGISTRY_PREFIX_RE.sub("", service.base)
-    engine = _PROVEN_IMAGES.get(re.split("[:@]", image)[0], "")
+    engine = service.known.dump if re.split("[:@]", image)[0] in _PROVEN_IMAGES else ""
     settings = read_server_settings(service)
     others = (
         str(item.attributes["path"]) for item in persistent_volumes(service) if item != volume

@@ -15,7 +15,7 @@ from typing import NamedTuple, assert_never
 import msgspec
 
 from reconciler.importers.compose.mounts import add_tmpfs_todo, is_global_mode_service
-from reconciler.importers.known_images import DATASTORE_PORTS, image_base_name
+from reconciler.importers.known_ports import DATASTORE_PORTS
 from reconciler.importers.manifest_writer import (
     PLACEHOLDER_END,
     PLACEHOLDER_RE,
@@ -43,6 +43,7 @@ from reconciler.importers.yaml_loader import (
 )
 from reconciler.language.build_block import is_image_reference
 from reconciler.language.env_lines import split_env_lines
+from reconciler.language.known_images import image_base_name
 from reconciler.language.shared_limits_and_parsers import RESERVED_ENV_VARS
 from reconciler.language.sysctls import is_namespaced_sysctl
 

@@ -19,10 +19,11 @@ from reconciler.importers.compose.mounts import (
 )
 from reconciler.importers.development_servers import find_development_server
 from reconciler.importers.gunicorn_workers import read_image_file
-from reconciler.importers.known_images import DATASTORE_PORTS, image_base_name
+from reconciler.importers.known_ports import DATASTORE_PORTS
 from reconciler.importers.manifest_writer import ImportedService, OmittedService
 from reconciler.importers.project.directory import get_section, read_json_object
 from reconciler.importers.yaml_loader import as_mapping, scalar_text
+from reconciler.language.known_images import image_base_name
 
 LANGUAGE_IMAGES = ("node", "bun", "deno", "python", "uv", "ruby", "golang", "php")
 """A service with such an image runs code that is mounted from the project."""

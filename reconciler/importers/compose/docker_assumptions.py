@@ -7,8 +7,8 @@ import re
 
 from reconciler.importers.compose.mounts import read_mounts
 from reconciler.importers.compose.ports import read_mounted_files
-from reconciler.importers.known_images import image_base_name
 from reconciler.importers.manifest_writer import ImportedService, ManifestOutputBlock
+from reconciler.language.known_images import image_base_name
 from reconciler.net.addresses import NAME_SERVER_ADDRESS
 
 START_DEADLINE = "5m"

@@ -16,13 +16,9 @@ from reconciler.importers.compose.dockerfiles import (
     read_default_command,
 )
 from reconciler.importers.compose.mounts import read_mounted_files_by_target
-from reconciler.importers.known_images import (
-    DATASTORE_PORTS,
-    ImageDefaults,
-    image_base_name,
-    lookup_image_defaults,
-)
+from reconciler.importers.known_ports import DATASTORE_PORTS
 from reconciler.importers.manifest_writer import ImportedService, ServerVerdict
+from reconciler.language.known_images import KnownImage, image_base_name, lookup_image_defaults
 
 _COMMAND_SEPARATOR_RE = re.compile(r"[;&|\n]")
 _WRAPPER_RE = re.compile(
@@ -47,7 +43,7 @@ _SERVER_ALIASES = {
 _MAX_SCRIPT_DEPTH = 3
 
 
-def find_server_image(service: ImportedService) -> tuple[str, ImageDefaults]:
+def find_server_image(service: ImportedService) -> tuple[str, KnownImage]:
     """Return the name and defaults of the service's image, or else of the one it is built from."""
     if service.known.port or not (bases := dockerfile_base_images(service)):
         return image_base_name(service.base), service.known

@@ -27,12 +27,7 @@ from reconciler.importers.compose.mounts import read_mounts
 from reconciler.importers.compose.projects import choose_project
 from reconciler.importers.compose.to_manifest import assemble_manifest, convert_services
 from reconciler.importers.gunicorn_workers import add_sync_workers_todo
-from reconciler.importers.known_images import (
-    DATASTORE_PORTS,
-    image_base_name,
-    lookup_image_defaults,
-    mill_alternative_to_docker_tool,
-)
+from reconciler.importers.known_ports import DATASTORE_PORTS
 from reconciler.importers.manifest_writer import (
     PLACEHOLDER_RE,
     PLACEHOLDER_START,
@@ -58,6 +53,7 @@ from reconciler.importers.yaml_loader import (
     load_yaml_documents,
     scalar_text,
 )
+from reconciler.language.known_images import image_base_name, lookup_image_defaults
 
 MAX_INCLUDE_DEPTH = 10
 """The maximum nesting of `include` and `extends`."""
@@ -208,7 +204,7 @@ def _select_services(
             )
         elif (
             image
-            and (alternative := mill_alternative_to_docker_tool(image))
+            and (alternative := _DOCKER_TOOL_ALTERNATIVES.get(image_base_name(image)))
             and _uses_docker_api(service)
         ):
             skipped[name] = f"it requires the Docker API; {alternative}"
@@ -227,6 +223,26 @@ def _database_base_image(service: ImportedService) -> str:
     )
 
 
+_DOCKER_TOOL_ALTERNATIVES = {
+    "traefik": "mill's edge proxy serves the `route` blocks on every node",
+    "nginx-proxy": "mill's edge proxy serves the `route` blocks on every node",
+    "acme-companion": "the cluster manages TLS certificates itself",
+    "letsencrypt-nginx-proxy-companion": "the cluster manages TLS certificates itself",
+    "docker-gen": "mill's edge proxy discovers services automatically",
+    "watchtower": 'update images with a commit, or with `pull = "always"` and a deploy',
+    "diun": 'update images with a commit, or with `pull = "always"` and a deploy',
+    "portainer": "use `mill status`, `mill services` and `mill logs` instead",
+    "portainer-ce": "use `mill status`, `mill services` and `mill logs` instead",
+    "portainer-ee": "use `mill status`, `mill services` and `mill logs` instead",
+    "agent": "use `mill status`, `mill services` and `mill logs` instead",
+    "dozzle": "use `mill logs NAME -f` to view container logs",
+    "autoheal": "containers that fail their `health` check are restarted automatically",
+    "ofelia": "replace each of its jobs with a `task` that has a `schedule`",
+    "docker-socket-proxy": "the cluster does not use Docker",
+    "dockerproxy": "the cluster does not use Docker",
+    "cadvisor": "use `mill ps` to see the resource usage of containers",
+    "docker-volume-backup": "use a `backup` block in each `volume` instead",
+}
 _DATABASE_BY_DATA_DIR = {"/var/lib/postgresql": "postgres", "/var/lib/mysql": "mysql"}
 _POSTGRES_NAME_RE = re.compile(r"(^|[-_])(pg\d*|postgres(ql)?\d*|postgis)([-_]|$)")
 _DATABASE_TOOL_RE = re.compile(r"backup|backrest|dump|export|admin|bouncer|pool|upgrade$|proxy")

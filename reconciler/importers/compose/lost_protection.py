@@ -11,10 +11,10 @@ from reconciler.importers.compose.ports import (
     parse_published_ports,
     read_labels,
 )
-from reconciler.importers.known_images import image_base_name
 from reconciler.importers.manifest_writer import ImportedService, ManifestOutputBlock
 from reconciler.importers.private_networks import describe_local_address
 from reconciler.importers.yaml_loader import YamlMapping, as_mapping
+from reconciler.language.known_images import image_base_name
 
 NOBODY = ("0.0.0.0/32",)
 """An `allow` list with an address that no client can have."""

@@ -14,11 +14,7 @@ from reconciler.importers.compose.placement_constraints import (
     add_host_folder_block,
     should_keep_host_directory,
 )
-from reconciler.importers.known_images import (
-    DATASTORE_PORTS,
-    POSTGRES_PRE_18_DATA_DIR,
-    image_data_dir,
-)
+from reconciler.importers.known_ports import DATASTORE_PORTS
 from reconciler.importers.manifest_writer import (
     PLACEHOLDER_RE,
     ImportedService,
@@ -39,6 +35,11 @@ from reconciler.importers.yaml_loader import (
     scalar_text,
 )
 from reconciler.language.env_lines import split_env_lines
+from reconciler.language.known_images import (
+    POSTGRES_PRE_18_DATA_DIR,
+    lookup_image_defaults,
+    needs_data_dir,
+)
 from reconciler.language.shared_limits_and_parsers import unmounted_image_volumes
 
 DEFAULT_VOLUME_SIZE = "10Gi"
@@ -254,8 +255,10 @@ def read_mounted_files_by_target(service: ImportedService) -> dict[str, str | No
 
 
 def _find_data_dir(service: ImportedService) -> str:
-    known = service.third_party_image
-    return (known.data_dir if known else "") or image_data_dir(service.base)
+    known = lookup_image_defaults(service.base)
+    if known.role == "app" and not (known.declares_volume or service.third_party_image):
+        return ""
+    return known.data_dir if needs_data_dir(known, service.variables) else ""
 
 
 def _add_implicit_data_volume(

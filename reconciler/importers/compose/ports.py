@@ -15,7 +15,7 @@ from reconciler.importers.compose.image_server import (
     judge_image_server,
 )
 from reconciler.importers.compose.mounts import read_mounted_files_by_target
-from reconciler.importers.known_images import DATASTORE_PORTS, DEBUGGER_PORTS, NON_HTTP_PORTS
+from reconciler.importers.known_ports import DATASTORE_PORTS, DEBUGGER_PORTS, NON_HTTP_PORTS
 from reconciler.importers.manifest_writer import (
     PLACEHOLDER_RE,
     TODO_PREFIX,

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from reconciler.importers.compose.jobs import declared_dependencies
 from reconciler.importers.compose.ports import find_upstream_services, read_mounted_files
-from reconciler.importers.known_images import DATASTORE_PORTS, image_base_name
+from reconciler.importers.known_ports import DATASTORE_PORTS
 from reconciler.importers.manifest_writer import (
     SECRET_PLACEHOLDER_RE,
     TODO_PREFIX,
@@ -19,6 +19,7 @@ from reconciler.importers.manifest_writer import (
     ImportedService,
     secret_placeholder,
 )
+from reconciler.language.known_images import image_base_name
 
 _SQL_WORDS = "db database sql datasource jdbc"
 _WORDS_BY_PORT = {

@@ -36,7 +36,7 @@ from reconciler.importers.dockerfile_health_check import (
     parse_health_check,
     read_health_check,
 )
-from reconciler.importers.known_images import DATABASE_STOP_TIMEOUT, DATASTORE_PORTS
+from reconciler.importers.known_ports import DATABASE_STOP_TIMEOUT, DATASTORE_PORTS
 from reconciler.importers.manifest_writer import (
     TODO_PREFIX,
     ImportedService,
@@ -345,7 +345,7 @@ def _is_database_with_data(service: ImportedService) -> bool:
     whole `stop_timeout`.
     """
     known = service.third_party_image
-    is_database = not known.is_app if known else service.known.port in DATASTORE_PORTS
+    is_database = known.role != "app" if known else service.known.port in DATASTORE_PORTS
     has_folder = any(block.kind == "folder" for block in service.block.blocks)
     has_data = has_folder or bool(mounts.persistent_volumes(service))
     return is_database and has_data and service.runs_image_server != "no"

@@ -8,7 +8,7 @@ import re
 from reconciler.importers.compose.container_settings import parse_dotenv
 from reconciler.importers.compose.dockerfiles import build_context, find_image_paths
 from reconciler.importers.compose.mounts import read_mounts
-from reconciler.importers.known_images import DATASTORE_PORTS, image_base_name
+from reconciler.importers.known_ports import DATASTORE_PORTS
 from reconciler.importers.manifest_writer import (
     TODO_PREFIX,
     ImportedService,
@@ -17,6 +17,7 @@ from reconciler.importers.manifest_writer import (
     secret_placeholder,
     to_valid_mill_name,
 )
+from reconciler.language.known_images import image_base_name
 
 _DOTENV_NAMES = (".env", ".env.local", ".env.production")
 _EXAMPLE_NAMES = (".env.example", ".env.sample")

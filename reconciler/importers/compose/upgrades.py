@@ -6,30 +6,17 @@ import re
 from collections.abc import Mapping
 
 from reconciler.importers.compose.mounts import persistent_volumes
-from reconciler.importers.known_images import image_base_name
 from reconciler.importers.manifest_writer import (
     ImportedService,
     ManifestOutputBlock,
     format_literal,
 )
+from reconciler.language.known_images import image_base_name
 
-_DATABASE_PORTS = (5432, 3306, 27017, 1433, 8123)
-"""The servers whose schema an app migrates. Restoring a cache or a queue would repeat its jobs."""
 _POOLER_RE = re.compile(r"pgbouncer|pgpool|pgcat|proxysql")
 _DATABASE_TOOL_RE = re.compile(r"admin|backup|exporter")
 _APPS_WITH_INSTALLER = ("drupal", "joomla", "matomo", "mediawiki", "nextcloud", "wordpress")
 """These can get their database's address in the browser."""
-_OWN_DATABASE_VARIABLES = {
-    "grafana": "GF_DATABASE_",
-    "metabase": "MB_DB_(HOST|CONNECTION)",
-    "n8n": "DB_(POSTGRES|MYSQL)DB_",
-    "uptime": "UPTIME_KUMA_DB_HOST",
-    "keycloak": "KC_DB|DB_ADDR",
-    "jenkins": "(?!)",
-}
-"""These apps have a database built in, and may only query another, which the way back must not
-reset. The key is the first word of the image's name.
-"""
 _DATABASE_VARIABLE_RE = re.compile(r"(?i)(^|_)(DB|DATABASE|POSTGRES|MYSQL)")
 
 
@@ -45,14 +32,16 @@ def add_upgrade_blocks(
     """Mark the services whose new image may migrate data. `dependencies` is keyed by label."""
     for service in services:
         known = service.third_party_image
-        if service.is_task or (service.runs_image_server == "no" and not (known and known.is_app)):
+        if service.is_task or (
+            service.runs_image_server == "no" and not (known and known.role == "app")
+        ):
             continue
         if known is None:
             _advise_upgrade_block(service, _find_databases(service, services, dependencies))
             continue
         upgrade = create_upgrade_block()
         service.block.blocks.append(upgrade)
-        if known.is_app:
+        if known.role == "app":
             _list_backups(service, upgrade, _find_databases(service, services, dependencies))
 
 
@@ -90,11 +79,12 @@ def _find_databases(
     databases = [
         service
         for service in services
-        if service.known.port in _DATABASE_PORTS and service.runs_image_server != "no"
+        if service.known.role == "database" and service.runs_image_server != "no"
     ]
     used = [service for service in databases if service.block.label in labels]
     name = image_base_name(app.base)
-    if pattern := _OWN_DATABASE_VARIABLES.get(name.partition("-")[0]):
+    # An app with a built-in database may only query another, which the way back must not reset.
+    if pattern := app.known.database_variables:
         values = [value or "" for key, value in app.variables.items() if re.match(pattern, key)]
         words = re.findall(r"[\w-]+", " ".join(values))
         named = [service for service in used if service.name in words]
@@ -105,7 +95,9 @@ def _find_databases(
     is_shared = any(
         service.base != app.base
         and not _DATABASE_TOOL_RE.search(service.base)
-        and (known.is_app if (known := service.third_party_image) else not service.known.port)
+        and (
+            known.role == "app" if (known := service.third_party_image) else not service.known.port
+        )
         for service in services
     )
     return [] if is_shared else databases

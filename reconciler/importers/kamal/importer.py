@@ -30,7 +30,7 @@ from reconciler.importers.compose.unconverted_keys import (
     patterns_of_converted_keys,
 )
 from reconciler.importers.gunicorn_workers import add_sync_workers_todo
-from reconciler.importers.known_images import DATASTORE_PORTS, lookup_image_defaults
+from reconciler.importers.known_ports import DATASTORE_PORTS
 from reconciler.importers.manifest_writer import (
     PLACEHOLDER_RE,
     ImportedService,
@@ -56,6 +56,7 @@ from reconciler.importers.yaml_loader import (
     load_yaml_documents,
     scalar_text,
 )
+from reconciler.language.known_images import lookup_image_defaults
 
 _RUBY_ENV_LOOKUP_RE = re.compile(
     r"""ENV(?:\[|\.fetch\()\s*['"](\w+)['"]\s*(?:\]|,\s*['"]([^'"]*)['"]\s*\)|\))"""

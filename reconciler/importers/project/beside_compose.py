@@ -14,7 +14,7 @@ from reconciler.errors import Malformed, NotFound
 from reconciler.importers.compose.development import LANGUAGE_IMAGES, find_tool
 from reconciler.importers.compose.to_manifest import comment_out_invalid_manifest_parts
 from reconciler.importers.kamal.importer import import_compose_or_kamal
-from reconciler.importers.known_images import DATASTORE_PORTS, image_base_name
+from reconciler.importers.known_ports import DATASTORE_PORTS
 from reconciler.importers.manifest_writer import (
     TODO_PREFIX,
     ImportOptions,
@@ -59,6 +59,7 @@ from reconciler.importers.yaml_loader import (
     as_string_list,
     load_yaml_documents,
 )
+from reconciler.language.known_images import image_base_name
 from reconciler.language.read import ManifestReadResult
 from reconciler.language.spec import ServiceSpec
 

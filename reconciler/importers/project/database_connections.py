@@ -100,7 +100,7 @@ def fill_variables(
     login: DatabaseLogin,
 ) -> dict[str, str]:
     """Return the variables that connect the app to a server."""
-    parts = login._asdict() | {"port": server.port}
+    parts = login._asdict() | {"port": server.known.port}
     env = {name: text.format_map(parts).replace("//:@", "//") for name, text in templates.items()}
     for name in list_further_rails_databases(project) if server.is_primary else ():
         database = {"database": f"{login.database}_{name}"}  # `db:prepare` creates it

@@ -84,7 +84,7 @@ class DatabasePlan(msgspec.Struct):
     def _add_server(self, server: DatabaseServer) -> bool:
         """Add a server or its TODO. Return True if the app has a variable for its address."""
         project = self.project
-        self.ports.add(server.port)
+        self.ports.add(server.known.port)
         known = find_connection_variables(project, server)
         variable = next((key for key, template in known.items() if "@" in template), "")
         templates = dict(known)
@@ -123,7 +123,9 @@ class DatabasePlan(msgspec.Struct):
             offer += f"\nWith that service, {connection.todo}" if connection.todo else ""
             self.todos.append(f"{need}, or add the service that app.mill shows.\n{offer}")
         else:
-            self.todos.append(f"{need}. The service of this manifest is at {name}:{server.port}.")
+            self.todos.append(
+                f"{need}. The service of this manifest is at {name}:{server.known.port}."
+            )
         if variable:
             self._check_sqlite_fallback(server, known)
         return bool(variable)
@@ -132,7 +134,7 @@ class DatabasePlan(msgspec.Struct):
         self, server: DatabaseServer
     ) -> tuple[str, list[ManifestOutputBlock], DatabaseLogin | None]:
         """Return the name of a server's service, its blocks unless it exists, and its login."""
-        existing = [spec for spec in self.neighbours if spec.port == server.port]
+        existing = [spec for spec in self.neighbours if spec.port == server.known.port]
         if existing:
             service = min(existing, key=lambda spec: "test" in spec.name)
             return service.name, [], read_login(server, service)
@@ -163,7 +165,7 @@ class DatabasePlan(msgspec.Struct):
         self, server: DatabaseServer, connection: Connection, *, reads_only_parts: bool
     ) -> None:
         """Say why the app's driver may fail to log in."""
-        images = [spec.image for spec in self.neighbours if spec.port == server.port]
+        images = [spec.image for spec in self.neighbours if spec.port == server.known.port]
         if any(re.search(r"mariadb|mysql:5", image) for image in images):
             return  # their login method needs nothing of a driver
         if connection.todo:

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from reconciler.importers.compose.upgrades import create_upgrade_block
-from reconciler.importers.known_images import DATABASE_STOP_TIMEOUT
+from reconciler.importers.known_ports import DATABASE_STOP_TIMEOUT
 from reconciler.importers.manifest_writer import (
     ManifestOutputBlock,
     OutputValue,
@@ -20,6 +20,7 @@ from reconciler.importers.project.tested_setups import (
     POSTGRES_URL,
     REDIS_URL,
 )
+from reconciler.language.known_images import KnownImage, lookup_image_defaults
 from reconciler.language.spec import SecretRef, ServiceSpec
 
 REDIS_QUEUES = frozenset(
@@ -52,14 +53,11 @@ class DatabaseServer(NamedTuple):
 
     name: str
     image: str
-    port: int
     drivers: str
     hosted: str
     prefixes: str
     url: str
-    data_dir: str
     env: Mapping[str, str]
-    dump: str = ""
     user: str = "app"
     database: str = "app"
     conventional_variable: str = "DATABASE_URL"
@@ -73,6 +71,10 @@ class DatabaseServer(NamedTuple):
     """
 
     @property
+    def known(self) -> KnownImage:
+        return lookup_image_defaults(self.image)
+
+    @property
     def short_name(self) -> str:
         """The name of the server's image, which is also the start of its URL schemes."""
         return self.image.partition(":")[0]
@@ -82,15 +84,12 @@ DATABASE_SERVERS = (
     DatabaseServer(
         "PostgreSQL",
         "postgres:17",
-        5432,
         r"pg|pg-promise|pg-boss|postgres(ql)?|psycopg2?(-binary)?|asyncpg|pg8000|@vercel/postgres"
         r"|.*/(lib/pq|jackc/pgx|driver/postgres)|@mikro-orm/postgresql",
         r"@vercel/postgres|@neondatabase/.*|@?supabase.*|.*cloud-sql.*",
         "DATABASE|DB|POSTGRES|POSTGRESQL|PG",
         POSTGRES_URL,
-        "/var/lib/postgresql/data",
         {"POSTGRES_USER": "{user}", "POSTGRES_PASSWORD": "{password}"},
-        "postgres",
         # lib/pq requires TLS by default.
         driver_urls={"/lib/pq": f"{POSTGRES_URL}?sslmode=disable"},
         readiness_command="pg_isready -h 127.0.0.1 --username=$POSTGRES_USER",
@@ -98,15 +97,12 @@ DATABASE_SERVERS = (
     DatabaseServer(
         "MySQL",
         "mysql:8.4",
-        3306,
         r"mysql2?|mariadb|trilogy|mysqlclient|pymysql|aiomysql|mysql-connector-python|.*driver/mysql"
         r"|asyncmy|@mikro-orm/(mysql|mariadb)",
         r"@?planetscale.*|.*cloud-sql.*",
         "DATABASE|DB|MYSQL",
         MYSQL_URL,
-        "/var/lib/mysql",
         {"MYSQL_DATABASE": "{database}", "MYSQL_ROOT_PASSWORD": "{password}"},
-        "mysql",
         user="root",
         driver_urls={"driver/mysql": "{user}:{password}@tcp({host}:3306)/{database}"},
         readiness_command="mysqladmin ping -h 127.0.0.1 --connect-timeout=5",
@@ -114,27 +110,22 @@ DATABASE_SERVERS = (
     DatabaseServer(
         "MongoDB",
         "mongo:8",
-        27017,
         r"mongodb|mongoose|mongoid|(flask-)?pymongo|motor|mongoengine|.*/mongo-driver"
         r"|beanie|@mikro-orm/mongodb",
         r"mongodb-atlas.*",
         "DATABASE|DB|MONGO|MONGODB",
         MONGODB_URL,
-        "/data/db",
         {"MONGO_INITDB_ROOT_USERNAME": "{user}", "MONGO_INITDB_ROOT_PASSWORD": "{password}"},
-        "mongodb",
         conventional_variable="MONGODB_URI",
     ),
     DatabaseServer(
         "Redis",
         "redis:8",
-        6379,
         r"(io|django-)?redis|(django-|a)?rq|bull(mq)?|sidekiq|resque"
         r"|(?!@upstash/).*/(go-redis|redis|redigo)",  # Upstash's client speaks only HTTP
         r"@?upstash.redis|@vercel/kv",
         "REDIS",
         REDIS_URL,
-        "/data",
         {"REDIS_PASSWORD": "{password}"},
         user="",
         database="0",
@@ -175,7 +166,8 @@ def describe_service(
     login = DatabaseLogin(
         name, server.user, secret_placeholder(f"{name}.password"), server.database
     )
-    backup = ManifestOutputBlock("backup", attributes={"dump": server.dump} if server.dump else {})
+    known = server.known
+    backup = ManifestOutputBlock("backup", attributes={"dump": known.dump} if known.dump else {})
     env: dict[str, OutputValue] = {
         key: value.format_map(login._asdict()) for key, value in server.env.items()
     }
@@ -184,16 +176,14 @@ def describe_service(
         name,
         {
             "image": server.image,
-            "port": server.port,
+            "port": known.port,
             "memory_max": "2G",
             "stop_timeout": DATABASE_STOP_TIMEOUT,
         },
         [
             ManifestOutputBlock("env", attributes=env),
             _create_health_block(server),
-            ManifestOutputBlock(
-                "volume", name, {"path": server.data_dir, "size": "10Gi"}, [backup]
-            ),
+            ManifestOutputBlock("volume", name, {"path": known.data_dir, "size": "10Gi"}, [backup]),
             create_upgrade_block(),
         ],
     )

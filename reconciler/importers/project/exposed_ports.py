@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from reconciler.importers.known_images import DATASTORE_PORTS, DEBUGGER_PORTS, NON_HTTP_PORTS
+from reconciler.importers.known_ports import DATASTORE_PORTS, DEBUGGER_PORTS, NON_HTTP_PORTS
 
 _OTHER_PROTOCOL_PORTS = NON_HTTP_PORTS | DATASTORE_PORTS | DEBUGGER_PORTS | {443, 8443}
 _FASTCGI_PORT = "9000"

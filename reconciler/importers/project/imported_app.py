@@ -85,7 +85,7 @@ class ImportedApp:
         yield from list_platform_todos(self._directory, self._app, self._cluster_name)
         yield from list_unconverted_process_todos(self._directory)
         ports = {spec.port for spec in self._manifest.services if spec.port}
-        ports |= {server.port for server in find_database_servers(self._project.dependencies)}
+        ports |= {server.known.port for server in find_database_servers(self._project.dependencies)}
         yield from list_database_addon_todos(self._directory, ports)
         if self._app.is_static:
             return
@@ -124,7 +124,7 @@ class ImportedApp:
         missing = [
             server
             for server in servers
-            if server.port not in ports
+            if server.known.port not in ports
             and not any(re.search(f"(^|_)({server.prefixes})", key) for key in self._env)
         ]
         has_primary = uses_sqlite(self._project) or any(

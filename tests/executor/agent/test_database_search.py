@@ -8,7 +8,7 @@ from pathlib import Path, PurePosixPath
 
 import pytest
 
-from reconciler.executor.containerd.file_kinds import has_sqlite_header
+from reconciler.executor.containerd.database_formats import identify_database_file
 from reconciler.executor.containerd.rescue_record import WrittenDatabase
 from reconciler.executor.containerd.written_files import WrittenFileSearch
 from tests.executor.rescues import write_files
@@ -72,7 +72,7 @@ def test_files_that_vanish_during_the_search_hide_no_database(tmp_path: Path) ->
 def test_link_or_pipe_in_a_files_place_is_not_opened(tmp_path: Path) -> None:
     write_files(tmp_path, {"secret": SQLITE, "link": tmp_path / "secret"})
     os.mkfifo(tmp_path / "pipe")
-    assert [has_sqlite_header(tmp_path / n) for n in ("secret", "link", "pipe")] == [
+    assert [bool(identify_database_file(tmp_path / n)) for n in ("secret", "link", "pipe")] == [
         True,
         False,
         False,

@@ -19,7 +19,10 @@ from reconciler.errors import Unprocessable, printable
 from reconciler.executor.agent.backups import restic
 from reconciler.executor.agent.backups.loader import STAGING_DIR
 from reconciler.executor.agent.backups.volume_mirror import VolumeMirror, find_unreadable_file
-from reconciler.executor.containerd.file_kinds import is_database_directory, is_database_file
+from reconciler.executor.containerd.database_formats import (
+    identify_database_directory,
+    is_database_file,
+)
 from reconciler.executor.storage.mount_table import find_file_system
 from reconciler.util.sizes import format_approximate_size
 
@@ -32,13 +35,7 @@ rest of 5 seconds.
 SMALL_VOLUME_BYTES, SMALL_VOLUME_FILES = 32 << 20, 2_000
 """A directory within these limits is copied in a fraction of a second, so it needs no first pass.
 """
-_DUMP_BY_MARKER = {
-    "PG_VERSION": "postgres",
-    "aria_log_control": "mariadb",
-    "ibdata1": "mysql",
-    "WiredTiger": "mongodb",
-}
-"""The `dump` for a database directory with this file. MariaDB has MySQL's file too."""
+_DUMPS = {"PostgreSQL": "postgres", "MariaDB": "mariadb", "MySQL": "mysql", "MongoDB": "mongodb"}
 _LONG_PAUSE = f"backup {{ }}, which allows a pause of {MAX_PAUSE_S:.0f} s"
 
 
@@ -209,10 +206,10 @@ class _Database(NamedTuple):
 
 
 def _find_database(directory: Path) -> _Database | None:
-    for parent, _, files in os.walk(directory):
+    for parent, directories, files in os.walk(directory):
         path = Path("/", os.path.relpath(parent, directory))
-        if is_database_directory(files):
-            dump = next((name for marker, name in _DUMP_BY_MARKER.items() if marker in files), "")
+        if kind := identify_database_directory([*directories, *files]):
+            dump = _DUMPS.get(kind)
             block = f'backup {{ dump = "{dump}" }}' if dump else _LONG_PAUSE
             return _Database(printable(str(path)), block)
         for name in files:
