@@ -24,6 +24,7 @@ from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.language.spec import ServiceSpec
 from reconciler.plan.backups.images import missing_image_hints, services_awaiting_image_restore
 from reconciler.plan.capacity import find_node_for_replica
+from reconciler.plan.data.upgraded_data_advice import advise_on_service_left_down
 from reconciler.plan.diff import outdated_secret_warnings
 from reconciler.plan.lingering import is_last_resort
 from reconciler.plan.merged_warnings import merge_warnings
@@ -38,7 +39,6 @@ from reconciler.plan.restart_policy import (
 )
 from reconciler.plan.serving import has_healthy_replica
 from reconciler.plan.stop_first import list_leftover_replicas
-from reconciler.plan.upgraded_data_advice import advise_on_service_left_down
 from reconciler.plan.volumes import start_blocked_reason
 from reconciler.util.containment import contain
 from reconciler.util.sizes import format_approximate_size

@@ -4,6 +4,8 @@ Runs on the leader. Start with `deploy_plan.py`. The package `releases` answers 
 sources and their commits, `access` those about routes and tokens, and `cluster_file` compares the
 cluster's own settings.
 
+The package `data` decides which data a deploy can change or lose.
+
 | question | module |
 |---|---|
 | What does a deploy do? | `deploy_plan`, and `plan_json` for the API |
@@ -31,11 +33,7 @@ cluster's own settings.
 | Which request compares two versions? | `route_requests` |
 | What does a source's rollback deploy? | `rollback` |
 | What else does a rollback change? | `rollback_effects` |
-| Would a service lose its data? | `unsafe_changes` |
-| Whose image is it? | `third_party_services` |
-| Does a new image change the data? | `upgrades`, `database_upgrades`, `upgraded_data_advice` |
 | How is a spec stored, or exported? | `spec_commands`, `manifest_export` |
-| What does a rollback with data restore? | `data_rollback` |
 | How is a damaged hosted repository replaced? | `repository_repair` |
 | How does a lost cluster return? | `cluster_rebuild`, `volume_recovery`, `restore_placement` |
 | Which DNS records must follow a move? | `public_hosts` |

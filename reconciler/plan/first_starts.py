@@ -9,7 +9,7 @@ from reconciler.fsm.apply_volumes import deploy_using_volumes
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, persistent_volumes
 from reconciler.language.spec import ServiceSpec
-from reconciler.plan.upgrades import is_upgrade
+from reconciler.plan.data.upgrades import is_upgrade
 
 FIRST_START_FACTOR = 10
 """A multiple, so that a service with a short `deadline` still fails quickly."""

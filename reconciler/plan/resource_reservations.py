@@ -31,7 +31,7 @@ from reconciler.language.spec import (
     referenced_resources,
     referenced_service_names,
 )
-from reconciler.plan.upgrades import needs_backup
+from reconciler.plan.data.upgrades import needs_backup
 
 ADDRESSES_PER_NODE = 253
 """The number of container addresses in a node's /24 (.2 to .254)."""

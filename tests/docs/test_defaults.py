@@ -11,7 +11,7 @@ import pytest
 
 from reconciler.language import spec as specs
 from reconciler.language.read import read_manifest
-from reconciler.plan.third_party_services import has_implied_upgrades
+from reconciler.plan.data.third_party_services import has_implied_upgrades
 from tests.docs.pages import find_inline_code, read_table
 
 _ROUTED = 'route "example.org" { }; %s'

@@ -105,7 +105,7 @@ def test_architecture_page_lists_every_package_and_only_existing_files() -> None
 
 
 @pytest.mark.parametrize(
-    "package", ["plan", "plan/access", "plan/releases", "executor/leader/admission"]
+    "package", ["plan", "plan/access", "plan/data", "plan/releases", "executor/leader/admission"]
 )
 def test_index_of_a_large_package_lists_exactly_its_modules(package: str) -> None:
     directory = ROOT / "reconciler" / package

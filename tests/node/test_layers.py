@@ -176,7 +176,7 @@ DEPLOY_SCANS = {
     "executor/leader/admission/deploy_operations.py": "idempotency keys",
     "executor/leader/deploy/forward_auth_probe.py": "the warnings of probes",
     "executor/leader/rehearsal/simulation_runner.py": "a copy of the state",
-    "plan/data_rollback.py": "an upgrade that failed before its backup",
+    "plan/data/data_rollback.py": "an upgrade that failed before its backup",
     "plan/preview_names.py": "a copy of the state without previews",
     "plan/rollback.py": "the migrations that a rollback goes back past",
 }

@@ -20,9 +20,10 @@ from reconciler.fsm.state_records import (
     VolumeRecovery,
 )
 from reconciler.language.spec import PreviewOriginalName, UpgradeSpec, Volume
-from reconciler.plan import upgrades, volumes
+from reconciler.plan import volumes
 from reconciler.plan.cluster_file.changes import SettingChange, is_removal
 from reconciler.plan.cluster_file.settings import BlockPath
+from reconciler.plan.data import upgrades
 from reconciler.plan.diff import is_pruned_with_project
 from tests.plan.watched_release import DB, RUNNING, WORKER, edit_release
 

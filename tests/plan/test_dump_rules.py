@@ -8,8 +8,8 @@ from msgspec.structs import replace
 from reconciler.executor.leader.volumes.backup_operations import _has_replaced_data
 from reconciler.fsm import state_records as r
 from reconciler.language.spec import TaskSpec, Volume, VolumeBackupSpec
-from reconciler.plan import data_rollback
 from reconciler.plan.backups import migrations
+from reconciler.plan.data import data_rollback
 from tests.plan.watched_release import DEPLOY, RUNNING, edit_release
 
 DATA = Volume(name="data", path="/data", backup=VolumeBackupSpec(dump="postgres"))

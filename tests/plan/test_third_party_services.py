@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from reconciler.fsm.state import State
-from reconciler.plan.third_party_services import has_implied_upgrades
-from reconciler.plan.upgrades import list_upgrade_volumes
+from reconciler.plan.data.third_party_services import has_implied_upgrades
+from reconciler.plan.data.upgrades import list_upgrade_volumes
 from tests.language.manifests import read_texts
 
 DATA = 'volume "data" { path = "/data"; size = "1G" }'

@@ -13,7 +13,7 @@ from reconciler.plan.backups.unprotected_volumes import (
     find_unprotected_volumes,
     same_disk_backup_warnings,
 )
-from reconciler.plan.unsafe_changes import find_postgres_upgrades
+from reconciler.plan.data.unsafe_changes import find_postgres_upgrades
 from tests.language.manifests import read_texts
 from tests.plan.cluster import PlanningCluster, make_service
 

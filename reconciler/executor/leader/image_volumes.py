@@ -12,8 +12,8 @@ from reconciler.executor.containerd.file_kinds import is_disposable_directory
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, DeployFailure
 from reconciler.language.spec import ServiceSpec
+from reconciler.plan.data.unsafe_changes import UnsafeChange, describe_changes
 from reconciler.plan.releases.obstacles import format_allow_unsafe
-from reconciler.plan.unsafe_changes import UnsafeChange, describe_changes
 from reconciler.plan.volumes import describe_unpersisted_data, list_uncovered_directories
 
 

@@ -15,8 +15,8 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import BackupJob, Task, TaskChange, TaskRun, persistent_volumes
 from reconciler.language.spec import Volume
 from reconciler.plan.backups.policies import find_backup_policy
+from reconciler.plan.data.upgrades import list_missing_backups
 from reconciler.plan.needed_services import iter_needed_services
-from reconciler.plan.upgrades import list_missing_backups
 
 GIVE_WAY_AFTER_MS = 120_000
 """How long a migration waits for a scheduled dump. Most dumps end sooner, and lose no work."""

@@ -22,7 +22,7 @@ from reconciler.language.spec import VERIFY_MONTHLY_MS, VERIFY_NEVER_MS
 from reconciler.plan.backups.migrations import find_migrated_volumes
 from reconciler.plan.backups.policies import find_backup_policy
 from reconciler.plan.backups.retention import find_surplus_backups
-from reconciler.plan.upgrades import list_pinned_backups
+from reconciler.plan.data.upgrades import list_pinned_backups
 
 MAX_DEFAULT_VERIFY_BYTES = 10_000_000_000
 """A larger volume is verified only if its manifest sets `verify`."""

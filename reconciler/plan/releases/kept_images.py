@@ -13,11 +13,11 @@ import msgspec
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, Revision, ServiceChange, Source, persistent_volumes
 from reconciler.language.spec import ServiceSpec
+from reconciler.plan.data.upgraded_data_advice import advise_on_kept_image, is_older_image
 from reconciler.plan.releases.history import list_deploys_of_source
 from reconciler.plan.releases.roll_forwards import is_roll_forward, may_migrate_data
 from reconciler.plan.releases.same_code import as_before_rebuild
 from reconciler.plan.releases.versions import WorkloadVersion, get_version
-from reconciler.plan.upgraded_data_advice import advise_on_kept_image, is_older_image
 
 
 class KeptImage(msgspec.Struct, frozen=True):

@@ -7,9 +7,9 @@ from collections.abc import Collection
 from reconciler.fsm.apply_images import images_still_to_build
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import ENDED_STATUSES, Deploy
+from reconciler.plan.data.upgrades import list_missing_backups
 from reconciler.plan.releases.hotfixes import MAX_CHANGES_IN_ADVICE, join_with_limit
 from reconciler.plan.releases.versions import list_changes
-from reconciler.plan.upgrades import list_missing_backups
 
 
 def find_unswitched_deploy(

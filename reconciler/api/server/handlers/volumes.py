@@ -55,8 +55,8 @@ from reconciler.plan.backups.verification import (
     find_backup_kept_beyond_limit,
     find_verification_problem,
 )
+from reconciler.plan.data.upgrades import find_upgrades_by_backup
 from reconciler.plan.first_starts import is_volume_in_deploy
-from reconciler.plan.upgrades import find_upgrades_by_backup
 from reconciler.plan.volume_recovery import describe_holds
 from reconciler.plan.volumes import (
     advise_on_volume_of_down_node,

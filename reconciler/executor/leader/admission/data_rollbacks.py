@@ -19,7 +19,7 @@ from reconciler.plan.access.kept_rules import (
     format_restore_commands,
     keep_access_rules,
 )
-from reconciler.plan.data_rollback import DataRollbackPlan, plan_data_rollback
+from reconciler.plan.data.data_rollback import DataRollbackPlan, plan_data_rollback
 from reconciler.plan.releases.running_deploys import can_cancel, describe_activity
 
 

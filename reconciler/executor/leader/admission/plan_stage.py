@@ -26,13 +26,13 @@ from reconciler.executor.leader.reservation_warnings import warn_about_planned_r
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployTrigger, WarningLabel
 from reconciler.language.spec import Strategy
+from reconciler.plan.data.upgrades import describe_upgrade, needs_backup
 from reconciler.plan.declared_secrets import add_secrets_to_plan
 from reconciler.plan.deploy_plan import DeployPlan, dependents_of_removed_services, make_deploy_plan
 from reconciler.plan.maintenance import list_maintenance_warnings
 from reconciler.plan.merged_warnings import group_warnings
 from reconciler.plan.releases.commit_deploys import find_last_git_deploy
 from reconciler.plan.rollback import add_rollback_warnings, has_rollback_effect
-from reconciler.plan.upgrades import describe_upgrade, needs_backup
 
 
 def plan(

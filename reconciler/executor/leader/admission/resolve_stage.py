@@ -35,6 +35,7 @@ from reconciler.language.cache_control import list_shared_cache_warnings
 from reconciler.language.spec import Workload
 from reconciler.plan.access.plain_http import with_recordable_plain_http
 from reconciler.plan.cpu_origin import with_cpu_origin
+from reconciler.plan.data.upgrades import find_kept_digests
 from reconciler.plan.declared_secrets import with_declared_secret_versions
 from reconciler.plan.diff import (
     MANUAL_OWNER,
@@ -46,7 +47,6 @@ from reconciler.plan.probe_hosts import keep_restored_probe_host
 from reconciler.plan.releases.image_rebuilds import UNPATCHED_IMAGE, predates_rebuild
 from reconciler.plan.standby_choice import with_recordable_standby
 from reconciler.plan.tasks import DesiredTask
-from reconciler.plan.upgrades import find_kept_digests
 from reconciler.plan.volumes import data_hidden_by_new_volume_warnings
 
 

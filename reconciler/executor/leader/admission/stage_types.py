@@ -34,11 +34,11 @@ from reconciler.fsm.state_records import (
 )
 from reconciler.language.read import ManifestReadResult
 from reconciler.language.spec import Manifest, ServiceSpec, TaskSpec
+from reconciler.plan.data.unsafe_changes import Replacement, UnsafeChange
 from reconciler.plan.declared_secrets import DeclaredSecretsPlan
 from reconciler.plan.deploy_plan import DeployPlan
 from reconciler.plan.diff import DesiredService
 from reconciler.plan.tasks import DesiredTask
-from reconciler.plan.unsafe_changes import Replacement, UnsafeChange
 from reconciler.util.clock import RealClock
 
 if TYPE_CHECKING:

@@ -26,11 +26,7 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployTrigger
 from reconciler.language.misleading_settings import list_hidden_variables
 from reconciler.language.spec import Workload
-from reconciler.plan.diff import ServiceDiff
-from reconciler.plan.releases.obstacle_effects import build_obstacle_rows
-from reconciler.plan.releases.obstacles import format_allow_unsafe, make_unsafe_obstacle
-from reconciler.plan.releases.status import find_live_commit
-from reconciler.plan.unsafe_changes import (
+from reconciler.plan.data.unsafe_changes import (
     Replacement,
     UnsafeChange,
     describe_changes,
@@ -39,6 +35,10 @@ from reconciler.plan.unsafe_changes import (
     list_abandoned_volumes,
     list_replacements,
 )
+from reconciler.plan.diff import ServiceDiff
+from reconciler.plan.releases.obstacle_effects import build_obstacle_rows
+from reconciler.plan.releases.obstacles import format_allow_unsafe, make_unsafe_obstacle
+from reconciler.plan.releases.status import find_live_commit
 
 
 class UnsafeDeployError(Unprocessable):

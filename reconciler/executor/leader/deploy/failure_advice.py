@@ -6,9 +6,9 @@ from reconciler.executor.leader.deploy.memory_failures import add_advice_on_full
 from reconciler.executor.leader.deploy.stage_context import DeployContext
 from reconciler.executor.leader.nodes.cluster_faults import attribute_failure
 from reconciler.fsm.state_records import DeployFailure
+from reconciler.plan.data.upgraded_data_advice import add_advice_on_downgrade
 from reconciler.plan.failing_worker_advice import add_advice_on_failing_worker
 from reconciler.plan.releases.delayed_retry import decide_delayed_retry
-from reconciler.plan.upgraded_data_advice import add_advice_on_downgrade
 
 
 def explain_failure(ctx: DeployContext, failure: DeployFailure) -> DeployFailure:

@@ -9,7 +9,7 @@ from reconciler.executor.leader.deploy.stage_context import DeployContext
 from reconciler.executor.leader.deploy.start_activity import StartActivity
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import DeployFailure
-from reconciler.plan.data_rollback import list_unhealthy_services
+from reconciler.plan.data.data_rollback import list_unhealthy_services
 
 POLL_INTERVAL_S = 1.0
 START_ALLOWANCE_S = 60.0

@@ -60,8 +60,8 @@ from reconciler.plan.backups.migrations import must_dump_give_way
 from reconciler.plan.backups.policies import unhealthy_services_using_volume
 from reconciler.plan.backups.verification import build_verification_result
 from reconciler.plan.cluster_rebuild import find_start_obstacle
+from reconciler.plan.data.upgrades import MAX_OPTIONAL_BACKUP_SILENCE_S, is_optional_backup
 from reconciler.plan.placement_constraints import constraint_blocked_reason
-from reconciler.plan.upgrades import MAX_OPTIONAL_BACKUP_SILENCE_S, is_optional_backup
 from reconciler.util.containment import contain, describe_error
 
 log = structlog.get_logger()

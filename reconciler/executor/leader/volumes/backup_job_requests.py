@@ -56,7 +56,7 @@ from reconciler.plan.backups.policies import (
 )
 from reconciler.plan.backups.store_changes import is_pruning_postponed
 from reconciler.plan.backups.verification import find_backup_to_spare
-from reconciler.plan.upgrades import (
+from reconciler.plan.data.upgrades import (
     MAX_OPTIONAL_BACKUP_SILENCE_S,
     is_optional_backup,
     list_pinned_backups,

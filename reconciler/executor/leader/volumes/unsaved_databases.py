@@ -22,8 +22,8 @@ from reconciler.executor.rpc.rescue_messages import FIND_DATABASES_RPC, FindData
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Allocation, persistent_volumes
 from reconciler.language.spec import ServiceSpec
+from reconciler.plan.data.unsafe_changes import Replacement, UnsafeChange
 from reconciler.plan.deploy_plan import live_allocations
-from reconciler.plan.unsafe_changes import Replacement, UnsafeChange
 
 log = structlog.get_logger()
 

@@ -19,7 +19,7 @@ from reconciler.plan.backups.policies import (
     find_backup_policy,
 )
 from reconciler.plan.backups.problems import format_time
-from reconciler.plan.upgrades import (
+from reconciler.plan.data.upgrades import (
     MAX_OPTIONAL_BACKUP_SILENCE_S,
     add_upgrade_record,
     find_service_that_requires_backup,

@@ -20,7 +20,7 @@ from reconciler.executor.leader.admission.change_requests import DataRollbackReq
 from reconciler.executor.leader.admission.data_rollbacks import plan_request
 from reconciler.executor.leader.admission.predeploy_builds import ProgressCallback
 from reconciler.fsm.state import State
-from reconciler.plan.data_rollback import list_restorable_upgrades
+from reconciler.plan.data.data_rollback import list_restorable_upgrades
 
 
 def _find_running_rollback(state: State, service: str, upgrade: str) -> str:

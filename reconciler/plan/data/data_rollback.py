@@ -27,15 +27,15 @@ from reconciler.plan.backups.restore_warnings import (
     find_migrations_newer_than,
     warn_about_secrets_newer_than_backup,
 )
-from reconciler.plan.declared_secrets import secret_versions_for_service_rollback
-from reconciler.plan.diff import DesiredService
-from reconciler.plan.rollback_effects import describe_changed_mounts
-from reconciler.plan.tasks import DesiredTask
-from reconciler.plan.upgrades import (
+from reconciler.plan.data.upgrades import (
     find_first_attempt,
     list_kept_upgrades,
     list_workloads_with_image,
 )
+from reconciler.plan.declared_secrets import secret_versions_for_service_rollback
+from reconciler.plan.diff import DesiredService
+from reconciler.plan.rollback_effects import describe_changed_mounts
+from reconciler.plan.tasks import DesiredTask
 from reconciler.plan.volumes import advise_on_volume_of_down_node
 
 

@@ -11,14 +11,14 @@ from reconciler.fsm.image_build_inputs import workload_image_and_digest
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Allocation, Deploy, DeployFailure, persistent_volumes
 from reconciler.language.spec import ServiceSpec
-from reconciler.plan.data_rollback import try_plan_data_rollback
-from reconciler.plan.database_upgrades import has_same_data_format
+from reconciler.plan.data.data_rollback import try_plan_data_rollback
+from reconciler.plan.data.database_upgrades import has_same_data_format
+from reconciler.plan.data.upgrades import find_first_attempt, list_kept_upgrades
 from reconciler.plan.diff import DesiredService
 from reconciler.plan.releases.release_advice import advise_release
 from reconciler.plan.releases.roll_forwards import is_roll_forward, may_migrate_data
 from reconciler.plan.releases.versions import WorkloadVersion, get_version
 from reconciler.plan.stored_reasons import is_probe_failure
-from reconciler.plan.upgrades import find_first_attempt, list_kept_upgrades
 
 
 def advise_on_data(state: State, services: Iterable[DesiredService]) -> Iterator[str]:

@@ -29,7 +29,7 @@ from reconciler.plan.backups.needs import (
     is_backup_declined,
     mounts_by_volume,
 )
-from reconciler.plan.third_party_services import (
+from reconciler.plan.data.third_party_services import (
     find_revisions_that_followed_tag,
     has_implied_upgrades,
 )

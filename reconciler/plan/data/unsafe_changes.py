@@ -13,7 +13,7 @@ from reconciler.fsm.state_records import persistent_volumes
 from reconciler.language.source_text_and_errors import quote_string
 from reconciler.language.spec import ServiceSpec, Volume, Workload
 from reconciler.language.value_formatting import format_size
-from reconciler.plan.database_upgrades import UPGRADE_GUIDE, list_major_version_changes
+from reconciler.plan.data.database_upgrades import UPGRADE_GUIDE, list_major_version_changes
 from reconciler.plan.diff import ServiceDiff
 from reconciler.plan.volumes import strip_volume_suffixes
 
