@@ -115,9 +115,7 @@ class _ProbeSocket(socket.socket):
 
 
 @contextlib.contextmanager
-def running_site(
-    directory: Path, settings: str = "", health: str = "", watch: str = "60s"
-) -> Iterator[Site]:
+def running_site(directory: Path, settings: str = "", health: str = "") -> Iterator[Site]:
     """Yield a site that runs `v1`. `settings` and `health` are further attributes of `web`."""
     site = Site()
     get_target = _FaultyRuntime.get_health_probe_target
@@ -141,14 +139,10 @@ def running_site(
 
     block = f'health {{\npath = "/"; deadline = "15s"\n{health}\n}}'
     app = FILES["app.mill"].replace(HEALTH, f"{block}\n{settings}", 1)
-    if "standby" in settings:
-        app = app.replace("; standby = true", "", 1)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(_FaultyRuntime, "get_health_probe_target", get_target_with_alloc)
         patch.setattr(StoryEventLoop, "sock_recv", receive)
-        with running_stack(
-            directory, files={"app.mill": app.replace('"20s"', f'"{watch}"')}
-        ) as stack:
+        with running_stack(directory, files={"app.mill": app}) as stack:
             site.stack = stack
             stack.cluster.has_traffic = False
             stack.cluster.loop.start_in(None, site.send_requests())

@@ -1,7 +1,8 @@
 """A typical stack on a simulated cluster, with a real repository and injectable faults.
 
-The part `app` is one built image for `web`, which has a watch, for `worker` and for the task
-`migrate`. The part `blog` has a route and no watch, and the part `db` has a volume.
+The part `app` is one built image for `web`, for `worker` and for the task `migrate`. The part
+`blog` has a route, and the part `db` has a volume. No service sets `watch` or `standby`: a test
+that is about them opts in through `with_watch`.
 
 A version is the set of named changes that it contains. `Stack.faults` says what a change does to a
 workload that runs it, or to its `build`; mill cannot see that. Removing an entry ends the fault for
@@ -34,7 +35,9 @@ from tests.releases.user import CommandResult, User
 from tests.side_effects import outside
 from tests.side_effects.outside import Registry, make_digest, run_git
 
+DEFAULT_WATCH_S = 60
 WATCH_S = 20
+"""The period of the explicit watch that `with_watch` sets."""
 STEP_S = 2.0
 """The time that a build, a migration, or a service's start takes."""
 POLL_S = 4
@@ -49,7 +52,6 @@ FILES = {
 service "web" {{
   build {{ context = "app" }}
   port  = 80
-  watch = "{WATCH_S}s"; standby = true
   {HEALTH}
   route "shop.example.com" {{ }}
 }}
@@ -82,6 +84,15 @@ service "db" {{
 }
 
 Changes = frozenset[str]
+
+
+def with_watch(
+    files: dict[str, str] = FILES, period_s: int = WATCH_S, *, standby: bool = False
+) -> dict[str, str]:
+    """Return a stack's files with an explicit watch for `web`."""
+    setting = f'watch = "{period_s}s"' + "; standby = true" * standby
+    app = files.get("app.mill", FILES["app.mill"])
+    return files | {"app.mill": app.replace("  route ", f"  {setting}\n  route ", 1)}
 
 
 class Fault(NamedTuple):

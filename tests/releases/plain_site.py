@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import math
-import re
 import socket
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -21,7 +20,7 @@ from reconciler.executor.leader.deploy import container_requests
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy
 from tests.releases.event_loop import StoryEventLoop
-from tests.releases.ordinary_stack import FILES, HEALTH, WATCH_S, Stack, running_stack
+from tests.releases.ordinary_stack import FILES, HEALTH, WATCH_S, Stack, running_stack, with_watch
 
 WATCH_PERIODS_S = {"explicit": WATCH_S, "default": 60}
 DROP = 0
@@ -153,7 +152,7 @@ def running_plain_site(directory: Path, settings: str = "", gates: str = "") -> 
             return b""
         return b"HTTP/1.1 %d Status\r\ncontent-length: 0\r\n\r\n" % sock.page.status
 
-    app = re.sub(r"  watch = .*\n", "", FILES["app.mill"]).replace(HEALTH, settings, 1)
+    app = FILES["app.mill"].replace(HEALTH, settings, 1)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(StoryEventLoop, "sock_connect", connect)
         patch.setattr(StoryEventLoop, "sock_sendall", send)
@@ -175,7 +174,7 @@ def running_plain_site(directory: Path, settings: str = "", gates: str = "") -> 
 def running_watched_stack(directory: Path, gates: str, watch: str) -> Iterator[Stack]:
     """Yield the ordinary stack if `watch` is `explicit`, and a visited plain site otherwise."""
     if watch == "explicit":
-        with running_stack(directory, gates) as stack:
+        with running_stack(directory, gates, with_watch(standby=True)) as stack:
             yield stack
     else:
         with running_plain_site(directory, gates=gates) as site:

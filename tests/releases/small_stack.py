@@ -1,12 +1,11 @@
-"""A stack with a short watch and a variable, and the steps that tests of obstacles share."""
+"""A stack with a variable, and the steps that tests of obstacles share."""
 
 from __future__ import annotations
 
 from tests.releases.forge import Files, StoryCommit
-from tests.releases.ordinary_stack import FILES, HEALTH, WATCH_S, Stack
+from tests.releases.ordinary_stack import HEALTH, Stack
 
 SMALL_STACK = {
-    "app.mill": FILES["app.mill"].replace(f'watch = "{WATCH_S}s"', 'watch = "6s"'),
     "db.mill": f"""\
 variables {{ level = "info" }}
 service "db" {{

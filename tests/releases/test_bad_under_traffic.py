@@ -131,7 +131,7 @@ def test_new_replica_that_is_slow_while_idle_gets_no_traffic_and_is_rolled_back(
 
 
 def test_rollback_for_a_crash_does_not_advise_a_longer_probe_timeout(tmp_path: Path) -> None:
-    with running_visited_site(tmp_path, "surge", 2) as site:
+    with running_visited_site(tmp_path, "surge", 2, watch='watch = "1m"') as site:
         site.release("")
         first, second = site.site.list_routed()
         site.site.behaviours[second] = FROZEN  # after its restart

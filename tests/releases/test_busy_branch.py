@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.releases.ordinary_stack import FILES, POLL_S, WATCH_S, Fault, Stack, running_stack
+from tests.releases.ordinary_stack import POLL_S, WATCH_S, Fault, Stack, running_stack, with_watch
 
 pytestmark = pytest.mark.slow
 
@@ -29,7 +29,7 @@ def assert_staged_at_once(stack: Stack, commit: str) -> None:
 @contextlib.contextmanager
 def busy_stack(directory: Path) -> Iterator[Stack]:
     """Yield a stack whose staging watches the change `d`, while `e` waits."""
-    files = {"app.mill": FILES["app.mill"].replace(f'"{WATCH_S}s"', f'"{LONG_WATCH_S}s"')}
+    files = with_watch(period_s=LONG_WATCH_S)
     with running_stack(directory, "--after staging", files) as stack:
         for change in "abcd":
             stage(stack, change)

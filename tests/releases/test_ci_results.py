@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.releases.ordinary_stack import Fault, Stack, running_stack
+from tests.releases.ordinary_stack import Fault, Stack, running_stack, with_watch
 from tests.releases.user import CommandResult
 
 pytestmark = pytest.mark.slow
@@ -15,7 +15,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture
 def stack(tmp_path: Path) -> Iterator[Stack]:
-    with running_stack(tmp_path) as stack:
+    with running_stack(tmp_path, files=with_watch()) as stack:
         stack.reader.read("mill secret set forge token")
         stack.reader.read("mill git set prod --forge gitea --forge-token forge")
         yield stack

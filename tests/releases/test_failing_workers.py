@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 
 from tests.releases.forge import FORGE_URL
-from tests.releases.ordinary_stack import FILES, WATCH_S, Fault, Stack, running_stack
+from tests.releases.ordinary_stack import WATCH_S, Fault, Stack, running_stack, with_watch
 
 pytestmark = pytest.mark.slow
 
 CRASH_LOOP = Fault("crash", 4)
-MANIFEST = FILES["app.mill"].partition('task "migrate"')[0]
+MANIFEST = with_watch()["app.mill"].partition('task "migrate"')[0]
 soak = pytest.mark.soak
 
 

@@ -20,7 +20,8 @@ from tests.releases.ordinary_stack import Fault
 
 pytestmark = pytest.mark.slow
 
-NO_STANDBY = "standby = false"
+WATCH = 'watch = "60s"'
+STANDBY = f"{WATCH}; standby = true"
 UNHEALTHY_S = 40
 """Three probes have failed by then."""
 
@@ -277,7 +278,7 @@ def test_dependency_that_often_restarts_does_not_keep_a_broken_replica(tmp_path:
 
 @pytest.mark.parametrize("rate", [0, 3])
 def test_outside_fault_during_a_watch_leaves_the_serving_version(tmp_path: Path, rate: int) -> None:
-    with running_site(tmp_path, NO_STANDBY) as site:
+    with running_site(tmp_path) as site:
         site.release("v2")
         site.rate = rate
         site.wait(10)
@@ -289,7 +290,7 @@ def test_outside_fault_during_a_watch_leaves_the_serving_version(tmp_path: Path,
 
 
 def test_old_version_starts_first_if_it_was_too_unhealthy_for_a_standby(tmp_path: Path) -> None:
-    with running_site(tmp_path) as site:
+    with running_site(tmp_path, STANDBY) as site:
         site.stack.faults["migrate", "v2"] = Fault("hang")
         site.stack.push("v2", "app")
         site.wait(10)
@@ -313,7 +314,7 @@ def test_old_version_starts_first_if_it_was_too_unhealthy_for_a_standby(tmp_path
 def test_bad_release_is_reverted_at_once_only_if_it_answers_nothing(
     tmp_path: Path, behaviour: Behaviour, rate: int, starts_first: bool
 ) -> None:
-    with running_site(tmp_path, NO_STANDBY) as site:
+    with running_site(tmp_path) as site:
         site.wait(2)
         site.release("v2")
         site.rate = rate
@@ -326,7 +327,7 @@ def test_bad_release_is_reverted_at_once_only_if_it_answers_nothing(
         assert set(site.list_containers().values()) == {"v1"}
 
 
-@pytest.mark.parametrize("settings", ["", NO_STANDBY])
+@pytest.mark.parametrize("settings", [STANDBY, WATCH])
 @pytest.mark.parametrize(("behaviour", "stays"), [(BUSY, True), (FROZEN, False)])
 def test_partial_cure_stays_if_the_old_version_failed_its_probes_too(
     tmp_path: Path, settings: str, behaviour: Behaviour, stays: bool
@@ -346,7 +347,7 @@ def test_partial_cure_stays_if_the_old_version_failed_its_probes_too(
 def test_release_without_requests_stays_only_if_the_old_version_still_fails_its_probes(
     tmp_path: Path, has_outage_ended: bool
 ) -> None:
-    with running_site(tmp_path, NO_STANDBY) as site:
+    with running_site(tmp_path, WATCH) as site:
         site.rate = 0
         site.behaviours["v1"] = HEALTH_PATH_FAILS
         site.wait(UNHEALTHY_S)
@@ -362,10 +363,10 @@ def test_release_without_requests_stays_only_if_the_old_version_still_fails_its_
 @pytest.mark.parametrize(
     ("settings", "behaviour", "is_reverted"),
     [
-        (NO_STANDBY, BUSY, False),
-        (NO_STANDBY, ALL_FAILS, False),
-        ("", BUSY, False),
-        ("", FROZEN, True),
+        (WATCH, BUSY, False),
+        (WATCH, ALL_FAILS, False),
+        (STANDBY, BUSY, False),
+        (STANDBY, FROZEN, True),
     ],
 )
 def test_restart_is_reverted_only_to_a_standby_that_serves_better(
@@ -399,7 +400,7 @@ def test_replica_that_needs_several_passes_gets_no_traffic_after_an_error(
 def test_rollback_that_has_begun_goes_on_when_the_new_version_serves_a_request(
     tmp_path: Path,
 ) -> None:
-    with running_site(tmp_path, NO_STANDBY) as site:
+    with running_site(tmp_path, WATCH) as site:
         site.rate = 0
         site.behaviours["v1"] = HEALTH_PATH_FAILS
         site.wait(UNHEALTHY_S)
@@ -418,7 +419,7 @@ def test_rollback_that_has_begun_goes_on_when_the_new_version_serves_a_request(
 def test_slow_probes_of_a_model_keep_a_release_but_a_hang_without_traffic_does_not(
     tmp_path: Path,
 ) -> None:
-    with running_site(tmp_path, NO_STANDBY, 'timeout = "1m"', watch="4m") as site:
+    with running_site(tmp_path, 'watch = "4m"', 'timeout = "1m"') as site:
         site.rate = 0
         site.release("v2")
         site.behaviours["v2"] = Behaviour(probe_delay_s=50)

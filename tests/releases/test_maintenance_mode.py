@@ -20,8 +20,7 @@ NOTICE = "web is in maintenance mode, which ada turned on at 20"
 
 @pytest.fixture
 def stack(tmp_path: Path) -> Iterator[Stack]:
-    files = {"app.mill": FILES["app.mill"].replace("; standby = true", "")}
-    with running_stack(tmp_path, files=files) as running:
+    with running_stack(tmp_path) as running:
         yield running
 
 

@@ -9,13 +9,13 @@ import pytest
 from msgspec.structs import replace
 
 from reconciler.executor.agent.container_runtime_interface import ContainerExit
-from tests.releases.ordinary_stack import FILES, HEALTH, Fault, Stack, running_stack
+from tests.releases.ordinary_stack import FILES, HEALTH, Fault, Stack, running_stack, with_watch
 
 pytestmark = pytest.mark.slow
 
 V1 = frozenset({"v1"})
 SCHEDULER = f'service "beat" {{ build {{ context = "app" }}; singleton = true; {HEALTH} }}\n'
-APP = FILES["app.mill"].replace("; standby = true", "")
+APP = with_watch()["app.mill"]
 
 
 @pytest.fixture
@@ -146,7 +146,7 @@ def test_hotfix_of_the_failing_worker_withdraws_the_rollback(stack: Stack) -> No
 
 def test_old_version_that_needs_a_failing_server_starts_after_the_switch(tmp_path: Path) -> None:
     app = APP.replace("port  = 80", 'port = 80; depends_on = ["worker"]')
-    app = app.replace('["work"]', '["work"]; port = 81')
+    app = app.replace('["work"]', '["work"]; port = 81; singleton = true')
     with running_stack(tmp_path, files={"app.mill": app}) as stack:
         release_and_break_all_workers(stack)
         stack.faults["web", "v1"] = Fault("crash")

@@ -10,7 +10,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from tests.releases.ordinary_stack import Fault, Stack, running_stack
+from tests.releases.ordinary_stack import Fault, Stack, running_stack, with_watch
 from tests.releases.user import User
 from tests.releases.world import find_commands, find_form
 
@@ -152,7 +152,7 @@ def test_script_approves_behind_a_running_deploy_but_does_not_retry(tmp_path: Pa
 def test_tag_that_staging_skipped_says_so_and_how_to_go_on(
     tmp_path: Path, has_run_on_staging: bool
 ) -> None:
-    with running_stack(tmp_path, "--after staging") as stack:
+    with running_stack(tmp_path, "--after staging", with_watch()) as stack:
         stack.user.read("mill git set prod --tags 'v*'")
         stack.user.read("mill git suspend staging")
         stack.push("v2", "app")

@@ -6,8 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.releases.ordinary_stack import FILES, Fault, running_stack
+from tests.releases.ordinary_stack import Fault, running_stack, with_watch
 
+WATCHED_APP = with_watch(standby=True)["app.mill"]
 AFTER_TASK = 'task "warm" {\n  build { context = "app" }\n  run = "after"\n}\n'
 
 
@@ -17,7 +18,7 @@ def test_recreated_container_stays_and_later_leaves_the_route_as_a_standby(tmp_p
 
         def deploy_until_after_task(change: str, setting: str = "") -> None:
             stack.faults["warm", "v1"] = Fault("hang")
-            app = FILES["app.mill"].replace("port  = 80", f"port  = 80\n{setting}")
+            app = WATCHED_APP.replace("port  = 80", f"port  = 80\n{setting}")
             (stack.checkout / "app.mill").write_text(app)
             stack.push(change, "app")
             stack.wait_until(lambda: stack.has_container("warm", "v1"), "the task runs")

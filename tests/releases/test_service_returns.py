@@ -15,13 +15,14 @@ from reconciler.executor.agent.container_runtime_interface import ContainerStart
 from reconciler.executor.rpc.messages import EncryptedSecret, StartRequest
 from reconciler.fsm.secret_encryption import decrypt_secret_value
 from tests.releases.forge import FORGE_URL, SOPS_FILES
-from tests.releases.ordinary_stack import FILES, PARTS, Fault, Stack, running_stack
+from tests.releases.ordinary_stack import FILES, PARTS, Fault, Stack, running_stack, with_watch
 from tests.releases.runtime import CLUSTER_KEY, FIRST_KEY, OTHER_KEY
 
 pytestmark = pytest.mark.slow
 
 ALARM = 'alarm "chat" { slack = "chat" }\n'
-STACK_FILES = {
+# A deploy that replaces a database has no default watch.
+STACK_FILES = with_watch() | {
     "blog.mill": FILES["blog.mill"].replace("port  = 80", 'port  = 80; depends_on = ["db"]'),
 }
 RETURNED = "the previous version of db did not start, and it runs its new version again"

@@ -69,7 +69,7 @@ def test_wait_accepts_only_a_rollback_that_preceded_the_commit(tmp_path: Path) -
         earlier = [stack.push("bug", "blog"), stack.push("docs")]
         stack.settle()
         stack.user.read("mill rollback blog --yes")
-        wait = "mill git wait prod --timeout 1m --or-later --commit"
+        wait = "mill git wait prod --timeout 2m --or-later --commit"
         assert stack.run(f"{wait} {earlier[1]}").code == 6
         later = []
         for parts in ((), ("app",), ("db",)):

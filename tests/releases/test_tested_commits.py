@@ -16,7 +16,7 @@ from tests.releases import gated_world
 from tests.releases.cluster import running_cluster
 from tests.releases.forge import Files
 from tests.releases.gated_world import world
-from tests.releases.ordinary_stack import Fault, Stack, running_stack
+from tests.releases.ordinary_stack import Fault, Stack, running_stack, with_watch
 from tests.releases.world import StoryWorld
 
 __all__ = ["world"]
@@ -265,6 +265,7 @@ def test_overtaken_approval_deploys_nothing_after_a_failure(stack: Stack) -> Non
 
 
 def test_commit_is_refused_without_evidence_from_staging(stack: Stack) -> None:
+    (stack.checkout / "app.mill").write_text(with_watch()["app.mill"])
     replaced = stack.push("replaced", "app")
     stack.reader.read(f"mill git wait staging --commit {replaced}")
     passed = stage(stack, "passed", "app")

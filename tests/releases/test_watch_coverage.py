@@ -9,11 +9,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.releases.ordinary_stack import FILES, WATCH_S, Fault, Stack, running_stack
+from tests.releases.ordinary_stack import WATCH_S, Fault, Stack, running_stack, with_watch
 from tests.releases.watched_world import interrupt_watch
 
 pytestmark = pytest.mark.slow
 
+FILES = with_watch()
 SLOW_CHECKS = {"app.mill": FILES["app.mill"].replace('"5s"', '"30s"')}
 CRASH_LOOP = Fault("crash", 4)
 soak = pytest.mark.soak
@@ -21,7 +22,7 @@ soak = pytest.mark.soak
 
 @pytest.fixture
 def stack(tmp_path: Path) -> Iterator[Stack]:
-    with running_stack(tmp_path) as stack:
+    with running_stack(tmp_path, files=FILES) as stack:
         yield stack
 
 
@@ -193,7 +194,7 @@ def test_failure_reverts_only_if_a_node_could_run_the_old_version(
     tmp_path: Path, is_back: bool
 ) -> None:
     pinned = FILES["blog.mill"].replace("port  = 80", 'port = 80; nodes = ["node-2"]')
-    with running_stack(tmp_path, files={"blog.mill": pinned}) as stack:
+    with running_stack(tmp_path, files=FILES | {"blog.mill": pinned}) as stack:
         stack.faults["blog", "v2"] = Fault("crash", WATCH_S)
         (stack.checkout / "blog.mill").write_text(FILES["blog.mill"])
         release(stack, "v2", "app", "blog")
@@ -212,7 +213,7 @@ def test_failure_reverts_only_if_a_node_could_run_the_old_version(
 def test_bad_worker_is_not_excused_by_further_merges(
     tmp_path: Path, fault: Fault, gap_s: int
 ) -> None:
-    with running_stack(tmp_path, "--after staging") as stack:
+    with running_stack(tmp_path, "--after staging", FILES) as stack:
         stack.faults["worker", "v2"] = fault
         for change, delay_s in (("v2", 0), ("v3", gap_s), ("v4", gap_s), ("v5", 0)):
             stack.push(change, "app")

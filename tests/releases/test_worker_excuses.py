@@ -13,13 +13,14 @@ from reconciler.executor.leader.lifecycle.worker_excuses import list_services_do
 from reconciler.fsm.state_records import MISSING_CONTAINER_REASON
 from tests.releases.cluster import PEERS
 from tests.releases.ordinary_stack import (
+    DEFAULT_WATCH_S,
     FILES,
     HEALTH,
     STEP_S,
-    WATCH_S,
     Fault,
     Stack,
     running_stack,
+    with_watch,
 )
 
 pytestmark = pytest.mark.slow
@@ -30,9 +31,9 @@ soak = pytest.mark.soak
 
 
 @pytest.fixture
-def stack(tmp_path: Path) -> Iterator[Stack]:
+def stack(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[Stack]:
     """Yield a stack in the watch of v2, whose worker has just begun to crash at each start."""
-    with running_stack(tmp_path, files=PINNED) as stack:
+    with running_stack(tmp_path, files=getattr(request, "param", PINNED)) as stack:
         stack.push("v2", "app")
         stack.wait_until(lambda: stack.is_serving("web", "v2") and stack.cluster.is_idle, "v2")
         stack.faults["worker", "v2"] = Fault("crash", 0.1)
@@ -70,16 +71,17 @@ def test_worker_is_judged_anew_once_the_database_has_recovered_from_a_reboot(
     stack.wait_until(lambda: "service:db" not in str(stack.reader.get_json("/v1/alarms")), "db")
     if not is_bad:
         cluster.loop.run(cluster.kill_leader(1))
-    cluster.wait(WATCH_S - 2)
+    cluster.wait(DEFAULT_WATCH_S - 2)
     assert get_result(stack) == ("failed" if is_bad else "running")
     stack.settle()
     assert get_result(stack) == ("failed" if is_bad else "passed")
 
 
+@pytest.mark.parametrize("stack", [with_watch(PINNED, DEFAULT_WATCH_S)], indirect=True, ids=[""])
 def test_watch_is_interrupted_if_the_database_does_not_return(
     stack: Stack, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(post_deploy_watch, "MAX_OVERTIME_MS", -1000 * WATCH_S)
+    monkeypatch.setattr(post_deploy_watch, "MAX_OVERTIME_MS", -1000 * DEFAULT_WATCH_S)
     stack.cluster.power_off("node-3")
     stack.settle()
     assert get_result(stack) == "interrupted"
@@ -99,7 +101,7 @@ def test_only_a_fault_of_its_own_node_excuses_a_worker(stack: Stack, node: str) 
     process = stack.cluster.processes[node]
     healthy = process.agent._build_heartbeat
     process.agent._build_heartbeat = lambda: replace(healthy(), runtime_error="hung")
-    stack.cluster.wait(WATCH_S + 5)
+    stack.cluster.wait(DEFAULT_WATCH_S + 5)
     assert get_result(stack) == ("running" if node == "node-2" else "failed")
     process.agent._build_heartbeat = healthy
     stack.faults.clear()
@@ -141,7 +143,7 @@ def test_worker_that_works_in_spite_of_its_nodes_fault_delays_no_watch(tmp_path:
         agent = stack.cluster.processes["node-2"].agent
         healthy = agent._build_heartbeat
         agent._build_heartbeat = lambda: replace(healthy(), runtime_error="hung")
-        stack.cluster.wait(WATCH_S + 2)
+        stack.cluster.wait(DEFAULT_WATCH_S + 2)
         assert get_result(stack) == "passed"
 
 
@@ -167,7 +169,7 @@ def test_outage_delays_a_watch_only_if_the_worker_may_need_that_service(
         stack.cluster.power_off("node-3")
         if has_crashed:
             stack.crash("worker")
-        stack.cluster.wait(WATCH_S + 2)
+        stack.cluster.wait(DEFAULT_WATCH_S + 2)
         assert get_result(stack) == result
 
 
@@ -186,7 +188,7 @@ def test_worker_gets_a_whole_period_once_it_is_back_with_its_node(tmp_path: Path
         cluster.wait(2)
         cluster._start_process(PEERS[2])
         stack.wait_until(lambda: stack.has_container("worker", "v2"), "the worker starts")
-        cluster.wait(STEP_S + WATCH_S - 0.5)
+        cluster.wait(STEP_S + DEFAULT_WATCH_S - 0.5)
         assert get_result(stack) == "running"
         stack.settle()
         assert get_result(stack) == "passed"

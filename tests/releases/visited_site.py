@@ -110,7 +110,7 @@ class VisitedSite:
 
 @contextlib.contextmanager
 def running_visited_site(
-    directory: Path, strategy: str, replicas: int, bake_s: int = BAKE_S
+    directory: Path, strategy: str, replicas: int, bake_s: int = BAKE_S, watch: str = ""
 ) -> Iterator[VisitedSite]:
     """Yield a site that runs `v1`, on one node for each replica.
 
@@ -118,7 +118,9 @@ def running_visited_site(
     """
     nodes = ", ".join(f'"node-{number + 1}"' for number in range(max(replicas, 2)))
     settings = f'{STRATEGIES[strategy]}; replicas = {replicas}; bake = "{bake_s}s"'
-    with running_site(directory, f"{settings}; nodes = [{nodes}]", 'interval = "2s"') as site:
+    with running_site(
+        directory, f"{settings}; nodes = [{nodes}]\n{watch}", 'interval = "2s"'
+    ) as site:
         visited = VisitedSite(site)
         site.stack.cluster.loop.start_in(None, visited.visit())
         yield visited

@@ -19,7 +19,7 @@ from reconciler.fsm.codec import decode_log_entry, encode_state_snapshot
 from reconciler.fsm.images import BuildInputs, BuildReads
 from reconciler.fsm.state import State
 from tests.releases.incident_site import BUSY, HEALTH_PATH_FAILS, running_site
-from tests.releases.ordinary_stack import FILES, running_stack
+from tests.releases.ordinary_stack import running_stack
 from tests.releases.plain_site import Page, running_plain_site
 from tests.side_effects.monorepo import Monorepo
 from tests.side_effects.outside import make_digest
@@ -272,8 +272,7 @@ def test_previous_release_computes_the_same_state(
 
 
 def test_release_of_an_earlier_commit_keeps_the_way_back(tmp_path: Path) -> None:
-    files = {"app.mill": FILES["app.mill"].replace("; standby = true", "")}
-    with running_stack(tmp_path, "--after staging --approval", files) as stack:
+    with running_stack(tmp_path, "--after staging --approval") as stack:
         stack.user.read("mill token create --name ada")
         commits = []
         for change in "abcdefg":
@@ -286,8 +285,7 @@ def test_release_of_an_earlier_commit_keeps_the_way_back(tmp_path: Path) -> None
 
 
 def test_logout_keeps_the_way_back(tmp_path: Path) -> None:
-    files = {"app.mill": FILES["app.mill"].replace("; standby = true", "")}
-    with running_stack(tmp_path, "", files) as stack:
+    with running_stack(tmp_path) as stack:
         stack.user.log_out()
         state = stack.cluster.processes[stack.cluster.log.leader].node.ledger.state
     assert state.ended_sessions
@@ -316,7 +314,7 @@ def test_rebuild_keeps_the_way_back(repo: Monorepo, tmp_path: Path) -> None:
 
 
 def test_last_resort_keeps_the_way_back(tmp_path: Path) -> None:
-    with running_site(tmp_path, "standby = false") as site:
+    with running_site(tmp_path) as site:
         (old,) = site.list_routed()
         site.stack.cluster.power_off(site.state.allocations[old].node)
         site.wait(40)
@@ -326,7 +324,7 @@ def test_last_resort_keeps_the_way_back(tmp_path: Path) -> None:
 
 
 def test_incidents_keep_the_way_back(tmp_path: Path) -> None:
-    with running_site(tmp_path, "standby = false") as site:
+    with running_site(tmp_path) as site:
         site.behaviours["v1"] = BUSY
         site.wait(40)
         site.release("v2")
