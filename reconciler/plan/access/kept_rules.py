@@ -24,6 +24,7 @@ from reconciler.language.spec import (
     spec_hash,
 )
 from reconciler.plan.access.kept_routes import describe_kept_rules
+from reconciler.plan.access.open_paths import iter_openings
 from reconciler.plan.access.route_rules import (
     AccessRule,
     RouteOwners,
@@ -201,13 +202,34 @@ def _combine_specs(
             routes_by_service.setdefault(service, []).append(replace(route, host=host))
     specs = {}
     for target in targets:
-        combined = tuple(sorted(routes_by_service.get(target.name, ())))
+        own = routes_by_service.get(target.name, [])
+        guards = _guard_restored_hosts(replace(target, routes=(*own,)), before, result)
+        combined = tuple(sorted((*own, *guards)))
         specs[target.name] = replace(
             target,
             routes=target.routes if {*combined} == {*target.routes} else combined,
             listens=tuple(_combine_listens(target, replaced)),
         )
     return specs
+
+
+def _guard_restored_hosts(
+    spec: ServiceSpec, before: Mapping[str, RouteOwners], after: Mapping[str, RouteOwners]
+) -> list[Route]:
+    """Return a route for each protected path that a rollback would open by bringing back a host,
+    which the live version lacks or redirects.
+    """
+    guards = {}
+    for guard, opening in iter_openings(after, spec):
+        live = before.get(find_serving_host(before, guard.host), {})
+        rule = find_serving_route(live, guard.path)
+        other = find_serving_route(
+            before.get(find_serving_host(before, opening.host), {}), guard.path
+        )
+        if rule and not get_access_rule(rule).is_open and (other is None or other.redirect):
+            route = replace(opening, path=guard.path, strip_prefix=False, trailing_slash=False)
+            guards[route.host, route.path] = with_access_rule(route, get_access_rule(guard))
+    return list(guards.values())
 
 
 def _combine_routes(

@@ -25,7 +25,8 @@ def find_paths_open_on_other_hosts(
 ) -> Iterator[Problem]:
     """Yield a problem for each protected path that a deploy opens on a service's other host.
 
-    A host's own route for the path is a decision, and a path that is open already stays allowed.
+    A host's own route for the path is a decision. A rule that is already live beside an open host
+    stays allowed.
     """
     specs = [diff.spec for diff in diffs if diff.spec and any(map(_is_guard, diff.spec.routes))]
     if not specs:
@@ -35,14 +36,36 @@ def find_paths_open_on_other_hosts(
     planned = {**live, **{diff.service: diff.spec for diff in diffs}}
     after = group_routes_by_host(filter(None, planned.values()))
     for spec in specs:
-        guards = {(r.path, r.port or spec.port): r for r in reversed(spec.routes) if _is_guard(r)}
-        for guard in guards.values():
-            for host in sorted({route.host for route in spec.routes}):
-                opening = _find_open_route(after, spec, host, guard.path)
-                if opening is None or not _leads_past(opening, guard, spec):
-                    continue
-                if not _find_open_route(before, spec, host, guard.path):
-                    yield _describe_open_path(reading, spec.name, guard, opening)
+        new = {
+            (opening.host, guard.path): (guard, opening)
+            for guard, opening in iter_openings(after, spec)
+            if not _is_live_opening(before, live.get(spec.name), guard, opening.host)
+        }
+        for guard, opening in new.values():
+            yield _describe_open_path(reading, spec.name, guard, opening)
+
+
+def iter_openings(
+    hosts: Mapping[str, RouteOwners], spec: ServiceSpec
+) -> Iterator[tuple[Route, Route]]:
+    """Yield each route that protects a path, with each route that opens it on another host."""
+    names = sorted({route.host for route in spec.routes})
+    for guard in filter(_is_guard, reversed(spec.routes)):
+        for host in names:
+            if opening := _find_opening(hosts, spec, guard, host):
+                yield guard, opening
+
+
+def _is_live_opening(
+    hosts: Mapping[str, RouteOwners], live: ServiceSpec | None, guard: Route, host: str
+) -> bool:
+    """Return True if a service runs with a guard's rule, and with its path open on `host`."""
+    return live is not None and any(
+        _find_opening(hosts, live, route, host)
+        for route in live.routes
+        if (route.host, route.path) == (guard.host, guard.path)
+        and get_access_rule(route) == get_access_rule(guard)
+    )
 
 
 def _is_guard(route: Route) -> bool:
@@ -52,15 +75,15 @@ def _is_guard(route: Route) -> bool:
     return not (get_access_rule(route).is_open or route.path == "/" or route.strip_prefix)
 
 
-def _find_open_route(
-    hosts: Mapping[str, RouteOwners], spec: ServiceSpec, host: str, path: str
+def _find_opening(
+    hosts: Mapping[str, RouteOwners], spec: ServiceSpec, guard: Route, host: str
 ) -> Route | None:
-    """Return the route through which everyone reaches a service at a host and path, or None."""
+    """Return the route through which everyone reaches a guard's path on a host, or None."""
     owners = hosts.get(find_serving_host(hosts, host), {})
-    route = find_serving_route(owners, path)
+    route = find_serving_route(owners, guard.path)
     if route is None or route.redirect or owners[route] != spec.name:
         return None
-    return route if get_access_rule(route).is_open else None
+    return route if get_access_rule(route).is_open and _leads_past(route, guard, spec) else None
 
 
 def _leads_past(opening: Route, guard: Route, spec: ServiceSpec) -> bool:

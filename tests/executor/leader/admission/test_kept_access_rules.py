@@ -141,6 +141,16 @@ CASES = {
         WILDCARD + route("/", PASSWORD) + route(host="new.example.com"),
         {"*.example.com/": "", "/": "admins"},
     ),
+    "host that the live version redirects": (
+        route() + route(host="www.test"),
+        route() + route("/admin", PASSWORD) + route("/", f'redirect = "{HOST}"', host="www.test"),
+        {"/": "", "/admin": "admins", "www.test/": "", "www.test/admin": "admins"},
+    ),
+    "host that only the earlier version serves": (
+        route() + route(host="www.test"),
+        route() + route("/admin", PASSWORD),
+        {"/": "", "/admin": "admins", "www.test/": "", "www.test/admin": "admins"},
+    ),
     "wildcard over a host": (route(), route("/", PASSWORD, host="*"), {"/": "admins"}),
 }
 

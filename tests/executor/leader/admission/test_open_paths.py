@@ -1,4 +1,4 @@
-"""A deploy opens no protected path on a second host, and records `tls = false` where it counts."""
+"""A deploy opens no protected path on a second host."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from reconciler.fsm.state_records import DeployTrigger
 from reconciler.language.source_text_and_errors import InvalidManifestError
+from reconciler.plan.access.route_rules import AccessRule
 from tests.executor.admission_harness import AdmissionHarness, service_manifest
 from tests.executor.leader.release_shop import ADA, Shop
 
@@ -67,38 +68,72 @@ async def test_path_of_another_service_is_not_opened_until_that_service_leaves(
         await shop.push(web(GUARDED + SECOND))
 
 
-async def test_path_that_is_already_open_blocks_no_deploy_scaling_or_rollback(
+async def start_with_open_path(harness: AdmissionHarness) -> None:
+    """Deploy a rule beside an open host, as an earlier release has admitted it."""
+    await harness.deploy(web(GUARDED + SECOND + 'route "b.test" { path = "/admin" }'))
+    state = harness.cluster.state
+    spec = state.live_spec("web")
+    routes = tuple(r for r in spec.routes if (r.host, r.path) != ("b.test", "/admin"))
+    specs = {state.live_revision("web").spec_hash: replace(spec, routes=routes)}
+    harness.cluster.state = replace(state, specs=specs)
+
+
+RULES = {
+    "auth": 'auth = "admins"',
+    "forward_auth": 'forward_auth = "http://sso.mill/check"',
+    "allow": 'allow = ["198.51.100.7"]',
+}
+SSO = service_manifest("sso")
+
+
+async def test_rules_are_all_attributes_that_protect_a_route() -> None:
+    names = AccessRule.__struct_fields__
+    assert {name for name in names if not AccessRule(**{name: "x"}).is_open} == RULES.keys()
+
+
+@pytest.mark.parametrize("rule", RULES.values(), ids=RULES)
+@pytest.mark.parametrize("way", ["manual", "commit", "hotfix"])
+@pytest.mark.parametrize(
+    "live", ["", 'route "a.test" { }', 'route "a.test" { }\n' + SECOND, 'route "*" { }']
+)
+async def test_new_rule_is_refused_until_each_host_has_it(
+    harness: AdmissionHarness, live: str, way: str, rule: str
+) -> None:
+    harness.set_secret("admins", "joe:correct horse")
+    shop = Shop(harness)
+    await (harness.deploy if way == "manual" else shop.push)(web(live) + SSO)
+    deploy = shop.push if way == "commit" else harness.deploy
+    routes = GUARDED.replace(OFFICE, rule) + SECOND
+    with pytest.raises(InvalidManifestError, match="opens it to everyone") as refusal:
+        await deploy(web(routes) + SSO)
+    (problem,) = refusal.value.problems
+    await deploy(web(routes + re.search("route .* }", problem.hint)[0]) + SSO)
+
+
+@pytest.mark.parametrize(
+    "routes",
+    [
+        GUARDED.replace(OFFICE, f'{OFFICE}; auth = "admins"') + SECOND,
+        GUARDED + SECOND + f'route "a.test" {{ path = "/staff"; {OFFICE} }}',
+        GUARDED + SECOND + 'route "c.test" { }',
+    ],
+)
+async def test_path_that_is_already_open_excuses_no_new_rule_or_host(
+    harness: AdmissionHarness, routes: str
+) -> None:
+    harness.set_secret("admins", "joe:correct horse")
+    await start_with_open_path(harness)
+    with pytest.raises(InvalidManifestError, match="opens it to everyone"):
+        await harness.admit(web(routes))
+
+
+async def test_rule_that_is_live_beside_an_open_host_blocks_no_deploy_scaling_or_rollback(
     harness: AdmissionHarness,
 ) -> None:
-    await harness.deploy(web('route "a.test" { }\n' + SECOND))
+    await start_with_open_path(harness)
     for version in (2, 3):
         await harness.deploy(web(GUARDED + SECOND, version))
     harness.execute(await harness.scale("web", 2, DeployTrigger(kind="scale")))
-    await harness.deploy(web(GUARDED, 4))
     harness.execute(await harness.rollback("web", None, ADA))
-    assert len(harness.cluster.state.live_spec("web").routes) == 3
-
-
-async def test_explicit_plain_http_needs_the_new_format_only_for_a_login_and_ends_no_hotfix(
-    harness: AdmissionHarness,
-) -> None:
-    def set_format(number: int) -> None:
-        state = harness.cluster.state
-        nodes = {name: replace(node, format=number) for name, node in state.nodes.items()}
-        harness.cluster.state = replace(state, nodes=nodes)
-
-    def list_choices() -> list[bool]:
-        return [route.allows_plain_http for route in shop.state.live_spec("web").routes]
-
-    routes = 'route "a.test" { tls = false }\nroute "b.test" { tls = false; auth = "admins" }'
-    harness.set_secret("admins", "joe:correct horse")
-    shop = Shop(harness)
-    set_format(21)
-    await shop.push(web(routes))
-    await harness.deploy(web(routes, 2))
-    assert list_choices() == [False, False]
-    set_format(22)
-    await shop.push(web(routes))
-    assert shop.state.live_spec("web").user == "2"
-    await shop.push(web(routes, 2))
-    assert list_choices() == [False, True]
+    spec = harness.cluster.state.live_spec("web")
+    assert (spec.user, len(spec.routes)) == ("2", 3)
