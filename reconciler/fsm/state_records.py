@@ -216,6 +216,8 @@ class Revision(ImmutableRecord, frozen=True, kw_only=True):
     at_ms: int = 0
     restored_spec_hash: str = ignorable_by_older_nodes("")
     """If a rollback has kept live access rules, the spec of its target, which lacks them."""
+    redirects_to_https: bool = ignorable_by_older_nodes(False)
+    """The spec shows each `tls = false` of its manifest, so that its other routes redirect."""
 
 
 class StackRecord(ImmutableRecord, frozen=True, kw_only=True, since=8):
@@ -536,6 +538,8 @@ class ServiceChange(
     """If set, refuse the pulled image if it has any other `VOLUME` that no mount covers."""
     restored_spec_hash: str = ignorable_by_older_nodes("")
     """See `Revision`."""
+    redirects_to_https: bool = ignorable_by_older_nodes(False)
+    """Set for a spec from a manifest: see `will_redirect_to_https`."""
     default_watch_ms: int = ignorable_by_older_nodes(0)
     """The period of a default watch, to which the leader extends a minimal `watch_ms`; or 0."""
     was_failing: bool = ignorable_by_older_nodes(False)

@@ -382,7 +382,7 @@ def check_route_attribute_conflicts(
                 DiagnosticError(
                     contents.offsets["redirect"],
                     "`redirect` points back to this route, which creates a redirect loop",
-                    "use a different host; to redirect from HTTP to HTTPS, write tls = true",
+                    "use a different host; a host with a certificate redirects to HTTPS by itself",
                 )
             )
         for name in sorted(contents.offsets.keys() - REDIRECT_ROUTE_ATTRIBUTES):
@@ -622,17 +622,13 @@ def read_route_block(cursor: ManifestReadCursor, block: Block) -> Route:
     return route
 
 
-def _has_login_over_http(route: Route) -> bool:
-    return route.allows_plain_http and bool(route.auth or route.forward_auth)
-
-
 def render_routes(routes: tuple[Route, ...]) -> dict[str, str]:
     return {
         f"route.{route.host}{route.path}": ", ".join(
             [
                 "on",
                 *ROUTE_SCHEMA.render_non_default_attributes(route, {"path"}),
-                *(["tls false"] if _has_login_over_http(route) else []),
+                *(["tls false"] if route.allows_plain_http else []),
                 *(
                     rendered
                     for name, block in ROUTE_SCHEMA.blocks.items()

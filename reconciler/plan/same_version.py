@@ -62,7 +62,7 @@ from reconciler.language.spec import (
 
 def is_same_declared_spec(spec: Workload, other: Workload | None) -> bool:
     """Return True if two specs are equal apart from what only one of them records: the default
-    seccomp profile or `keep_daily`, the CPU origin, `standby = true` or `tls = false`.
+    seccomp profile or `keep_daily`, the CPU origin or `standby = true`.
     """
     if other is None:
         return False
@@ -71,8 +71,6 @@ def is_same_declared_spec(spec: Workload, other: Workload | None) -> bool:
         other = without_cpu_origin(other)
     if isinstance(spec, ServiceSpec) and isinstance(other, ServiceSpec):
         spec = replace(spec, requests_standby=other.requests_standby)
-        spec = _without_plain_http(spec)
-        other = _without_plain_http(other)
     return spec == other or _without_added_defaults(spec) == _without_added_defaults(other)
 
 
@@ -87,12 +85,6 @@ def _without_default_keep_daily(volume: Volume) -> Volume:
         return volume
     is_default = backup.keep_daily == DEFAULT_KEEP_DAILY
     return replace(volume, backup=replace(backup, keep_daily=0)) if is_default else volume
-
-
-def _without_plain_http(spec: ServiceSpec) -> ServiceSpec:
-    if not any(route.allows_plain_http for route in spec.routes):
-        return spec
-    return replace(spec, routes=tuple(replace(r, allows_plain_http=False) for r in spec.routes))
 
 
 def has_settings_of(spec: Workload, other: Workload | None) -> bool:
@@ -126,7 +118,7 @@ def normalize_spec(spec: Workload) -> Workload:
     if not isinstance(spec, ServiceSpec):
         return spec
     return replace(
-        _without_plain_http(spec),
+        spec,
         replicas=1,
         depends_on=(),
         strategy="auto",

@@ -58,6 +58,7 @@ IGNORED_FACTS = (
     "unexplained_stop",
     "is_unexplained",
     "ended_sessions",
+    "redirects_to_https",
 )
 """The parts of the state that follow from fields which an older release ignores."""
 

@@ -43,6 +43,7 @@ from reconciler.edge.envoy.routes import (
     INGRESS_ROUTE_CONFIG,
     LOCAL_REPLY_CONFIG,
     MISSING_HOST_PLACEHOLDER,
+    VISITOR_SCHEME_HEADER,
     to_cidr_range,
 )
 from reconciler.edge.envoy.upstreams import (
@@ -462,6 +463,40 @@ _RECORD_CLAIMED_SCHEME = {
 }
 
 
+_SCHEME_HEADERS = (
+    *("x-forwarded-proto", "x-forwarded-protocol", "x-forwarded-scheme", "x-url-scheme"),
+    *("x-scheme", "cloudfront-forwarded-proto"),
+)
+_TRACES_OF_PROXIES = (
+    *PROXY_HEADERS,
+    *_SCHEME_HEADERS,
+    *("x-forwarded-for", "x-real-ip", "via", "cdn-loop", "cf-connecting-ip", "cf-visitor"),
+    *("fastly-client-ip", "x-arr-ssl"),
+)
+
+
+def _record_visitor_scheme(*, has_proxy_header: bool) -> dict[str, Any]:
+    """Build the extension that writes `proto=http` into a header if no proxy has passed a request
+    on, or if one says that its visitor has used HTTP.
+
+    The first character of each proxy's header spoils the first `proto=http`. That saves each route
+    a regular expression, which Envoy would compile again whenever any host changes.
+    """
+    traces = "".join(f"%REQ({name}):1%" for name in dict.fromkeys(_TRACES_OF_PROXIES))
+    parts = (
+        "-" if has_proxy_header else f"proto={traces}http",
+        *(f"proto=%REQ({name})%" for name in _SCHEME_HEADERS),
+        *(f"ssl=%REQ({name})%" for name in ("x-forwarded-ssl", "front-end-https")),
+        "%REQ(forwarded)% %REQ(cf-visitor)%",
+    )
+    header = {"key": VISITOR_SCHEME_HEADER, "value": " ".join(parts)}
+    mutation = {"append": {"append_action": "OVERWRITE_IF_EXISTS_OR_ADD", "header": header}}
+    return {
+        "name": "mill.record_visitor",
+        "typed_config": {"@type": _EARLY_MUTATION_TYPE, "mutations": [mutation]},
+    }
+
+
 def _mutate_headers(removed: Sequence[str], *mutations: dict[str, Any]) -> dict[str, Any]:
     """Build the extension that removes these request headers and underscored proxy headers, and
     then applies `mutations`.
@@ -589,7 +624,12 @@ def build_http_connection_manager_filter(name: str, *, access_log_enabled: bool)
         overrides |= _TRUSTED_PROXY_OVERRIDES
     elif name.endswith(CONVEYED_CLIENT_SUFFIX):
         overrides |= _CONVEYED_CLIENT_OVERRIDES
-    return {"name": name, "typed_config": {**_CONNECTION_MANAGER_DEFAULTS, **overrides}}
+    config = _CONNECTION_MANAGER_DEFAULTS | overrides
+    if listener == "http" or name.endswith(TRUSTED_PROXY_SUFFIX):  # others never redirect
+        record = _record_visitor_scheme(has_proxy_header=name.endswith(CONVEYED_CLIENT_SUFFIX))
+        key = "early_header_mutation_extensions"
+        config[key] = [record, *config[key]]
+    return {"name": name, "typed_config": config}
 
 
 def build_dynamic_filter_config_reference(name: str, *, access_log_enabled: bool) -> dict[str, Any]:

@@ -119,16 +119,28 @@ _HTTPS_REDIRECT_TEMPLATE = json_format.ParseDict(
 )
 CLAIMED_SCHEME_HEADER = "x-forwarded-mill-claim"
 """Holds `scheme=` and the X-Forwarded-Proto that any sender has set. No service receives it."""
-_NO_CLAIM_OF_HTTPS_MATCHERS = [
-    json_format.ParseDict(
-        {"name": CLAIMED_SCHEME_HEADER, **condition}, route_components_pb2.HeaderMatcher()
-    )
-    for condition in (
-        {"present_match": True},  # a connection from before an upgrade lacks it
-        {"string_match": {"contains": "https", "ignore_case": True}, "invert_match": True},
-    )
-]
-"""A redirect that no manifest has asked for would loop behind an untrusted proxy that ends TLS."""
+VISITOR_SCHEME_HEADER = "x-forwarded-mill-visitor"
+"""Holds what any proxy says about the visitor: see `listeners.py`. No service receives it.
+"""
+
+
+def _build_matchers(header: str, required: str, *forbidden: str) -> list[Any]:
+    """Build the matchers for a header's text. A connection from before an upgrade may lack it."""
+    return [
+        route_components_pb2.HeaderMatcher(
+            name=header,
+            string_match={"contains": text, "ignore_case": True},
+            invert_match=text in forbidden,
+        )
+        for text in (required, *forbidden)
+    ]
+
+
+# A redirect that no manifest has asked for would loop behind an untrusted proxy that ends TLS.
+_NO_CLAIM_OF_HTTPS_MATCHERS = _build_matchers(CLAIMED_SCHEME_HEADER, "scheme=", "https")
+_VISITOR_USES_HTTP_MATCHERS = _build_matchers(
+    VISITOR_SCHEME_HEADER, "proto=http", "https", "ssl=on"
+)
 _HEALTH_RESPONSE = {"status": 200, "body": {"inline_string": "serving\n"}}
 _HOOKS_ROUTE = {
     "match": {"prefix": HOOKS_PATH},
@@ -181,7 +193,7 @@ _BASE_ROUTE_CONFIG = json_format.ParseDict(
                 "append_action": "OVERWRITE_IF_EXISTS_OR_ADD",
             }
         ],
-        "request_headers_to_remove": [CLAIMED_SCHEME_HEADER],
+        "request_headers_to_remove": [CLAIMED_SCHEME_HEADER, VISITOR_SCHEME_HEADER],
         # Envoy omits an empty header, so other filter chains send none.
         "response_headers_to_add": [
             {
@@ -230,12 +242,11 @@ def build_virtual_host(
         if path.is_closed:
             message.routes.append(_build_closed_route(path.path))
             continue
-        if https_port and (path.to_https or (path.login_needs_https and path.has_login)):
+        if https_port and (conditions := _list_redirect_conditions(path)) is not None:
             route = message.routes.add()
             route.CopyFrom(_HTTPS_REDIRECT_TEMPLATE)
             _set_path_match(route, path)
-            if not path.to_https:
-                route.match.headers.extend(_NO_CLAIM_OF_HTTPS_MATCHERS)
+            route.match.headers.extend(conditions)
             if https_port != HTTPS_PORT:
                 route.redirect.port_redirect = https_port
         if path.rules and (path.rules.redirect or path.rules.maintenance):
@@ -262,6 +273,15 @@ def build_virtual_host(
             if with_shortcuts and not route.typed_per_filter_config:
                 message.routes.insert(len(message.routes) - 1, build_shortcut_route(route))
     return message
+
+
+def _list_redirect_conditions(path: PathRoute) -> list[Any] | None:
+    """Return the matchers of the HTTP requests that a route redirects, or None if it does not."""
+    if path.to_https:
+        return []
+    if path.has_login and path.login_needs_https:
+        return _NO_CLAIM_OF_HTTPS_MATCHERS
+    return _VISITOR_USES_HTTP_MATCHERS if path.prefers_https else None
 
 
 def serialize_virtual_host(virtual_host: Any) -> bytes:

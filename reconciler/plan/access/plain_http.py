@@ -1,7 +1,7 @@
-"""Decide whether a spec records a route's explicit `tls = false`. Pure.
+"""Decide when a service's routes begin to redirect to HTTPS. Pure.
 
-A route with a login redirects to HTTPS unless its manifest says so. Older nodes cannot read that
-choice, so both it and the redirect begin with a service's first deploy after the upgrade.
+Earlier releases have stored `tls = false` only on a route that may have a login. So the other
+routes redirect only from the next deploy that takes their spec from a manifest.
 """
 
 from __future__ import annotations
@@ -9,29 +9,18 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Service
 from reconciler.language.spec import ServiceSpec, Workload
+from reconciler.plan.same_version import is_same_declared_spec
 
 PLAIN_HTTP_FORMAT = 22
+"""The first data format in which a route with a login redirects."""
+HTTPS_DEFAULT_FORMAT = 23
+"""The first data format in which every route redirects."""
 
 
-def can_redirect_logins(state: State, service: Service, spec: ServiceSpec) -> bool:
-    """Return True unless `spec` dates from before the upgrade, which has dropped any `tls = false`.
-
-    A scaling, a restart and a rollback reuse such a spec without reading its manifest.
-    """
-    return state.all_nodes_support_format(PLAIN_HTTP_FORMAT) and not any(
-        revision.at_ms < state.new_defaults_ms
-        and replace(state.spec_of_revision(revision), replicas=spec.replicas) == spec
-        for revision in service.revisions
-    )
-
-
-def with_recordable_plain_http[Spec: Workload](spec: Spec, state: State) -> Spec:
-    """Return a manifest's spec with `tls = false` only on the routes that may have a login, so that
-    other manifests leave the way back to the previous release open.
-
-    An environment or a preview can get a password without a deploy.
+def with_recordable_plain_http[Spec: Workload](spec: Spec, state: State, digest: str = "") -> Spec:
+    """Return a manifest's spec as an earlier release stores it, while a node runs that release, or
+    if its `tls = false` would be the only change of a service with the image `digest`.
     """
     if not isinstance(spec, ServiceSpec) or not any(r.allows_plain_http for r in spec.routes):
         return spec
@@ -43,4 +32,37 @@ def with_recordable_plain_http[Spec: Workload](spec: Spec, state: State) -> Spec
         else replace(route, allows_plain_http=False)
         for route in spec.routes
     )
-    return replace(spec, routes=routes)
+    earlier = replace(spec, routes=routes)
+    if state.all_nodes_support_format(HTTPS_DEFAULT_FORMAT):
+        return earlier if _is_unchanged(earlier, digest, state) else spec
+    return earlier
+
+
+def _is_unchanged(spec: ServiceSpec, digest: str, state: State) -> bool:
+    """Return True if a service does not redirect yet, and runs this version or has it in git."""
+    live = state.live_revision(spec.name)
+    if live is None or live.redirects_to_https:
+        return False
+    service = state.services[spec.name]
+    return any(
+        revision.digest == digest and is_same_declared_spec(spec, state.spec_of_revision(revision))
+        for revision in service.revisions
+        if revision is live or revision.spec_hash == service.source_spec_hash
+    )
+
+
+def can_begin_redirects(declared: ServiceSpec, recorded: ServiceSpec, state: State) -> bool:
+    """Return True if all nodes can redirect, and a spec has each `tls = false` of its manifest."""
+    return declared.routes == recorded.routes and state.all_nodes_support_format(
+        HTTPS_DEFAULT_FORMAT
+    )
+
+
+def announce_redirects(spec: ServiceSpec) -> tuple[str, ...]:
+    """Return the plan's line for a service whose routes begin to redirect, if any of them does."""
+    if all(r.tls or r.allows_plain_http or r.auth or r.forward_auth for r in spec.routes):
+        return ()
+    return (
+        f"{spec.name} now redirects HTTP to HTTPS on each host that has a certificate; to keep "
+        "plain HTTP, write `tls = false` in the route",
+    )

@@ -32,8 +32,8 @@ from reconciler.executor.leader.admission.stage_types import (
 from reconciler.executor.leader.admission.unchanged_builds import with_earlier_context
 from reconciler.fsm.state import State
 from reconciler.language.cache_control import list_shared_cache_warnings
-from reconciler.language.spec import Workload
-from reconciler.plan.access.plain_http import with_recordable_plain_http
+from reconciler.language.spec import ServiceSpec, Workload
+from reconciler.plan.access.plain_http import can_begin_redirects, with_recordable_plain_http
 from reconciler.plan.cpu_origin import with_cpu_origin
 from reconciler.plan.data.upgrades import find_kept_digests
 from reconciler.plan.declared_secrets import with_declared_secret_versions
@@ -82,14 +82,7 @@ async def resolve(
     for spec in declared.services:
         directories = running.get(live_revision_image_digest(state, spec.name), ())
         warnings += data_hidden_by_new_volume_warnings(spec, directories, state)
-    services = [
-        DesiredService(
-            _with_defaults(spec, selected, state),
-            digests[spec.name],
-            takes_new_image=spec.name in selected.renewable,
-        )
-        for spec in declared.services
-    ]
+    services = [_desire_service(spec, selected, state) for spec in declared.services]
     if manifest.request.owner == MANUAL_OWNER:
         services = [
             replace(item, spec=keep_restored_probe_host(item.spec, state.live_spec(item.spec.name)))
@@ -130,10 +123,22 @@ def _list_undone_rebuilds(
     ]
 
 
+def _desire_service(
+    declared: ServiceSpec, selected: SelectedImages, state: State
+) -> DesiredService:
+    spec = _with_defaults(declared, selected, state)
+    return DesiredService(
+        spec,
+        selected.digests[spec.name],
+        takes_new_image=spec.name in selected.renewable,
+        redirects_to_https=can_begin_redirects(declared, spec, state),
+    )
+
+
 def _with_defaults[Spec: Workload](spec: Spec, selected: SelectedImages, state: State) -> Spec:
     spec = with_earlier_context(spec, selected.earlier.get(spec.name))
+    spec = with_recordable_plain_http(spec, state, selected.digests[spec.name])
     spec = with_default_seccomp_profile(spec, selected.digests[spec.name], state)
-    spec = with_recordable_plain_http(spec, state)
     return with_cpu_origin(with_recordable_standby(spec, state), state)
 
 
