@@ -39,6 +39,11 @@ class RouteResponse(NamedTuple):
     result: Literal["passed", "failed", "silent", "unsent"]
     description: str = ""
 
+    @property
+    def has_failed(self) -> bool:
+        """True if the container got the request, and did not pass it."""
+        return self.result in ("failed", "silent")
+
 
 def plan_route_requests(state: State, new: ServiceSpec, old: ServiceSpec) -> RouteRequests | None:
     """Return the request for the shortest path that mill may request, or None if there is none."""

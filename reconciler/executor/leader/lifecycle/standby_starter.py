@@ -17,6 +17,7 @@ from reconciler.executor.leader.alloc_status import (
     next_alloc_status,
 )
 from reconciler.executor.leader.container_start_request import alloc_start_request
+from reconciler.executor.leader.deploy.staged_call_wait import wait_for_staged_calls
 from reconciler.executor.requests import DEFAULT_PULL_BUDGET_MS
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import Allocation, Deploy, ServiceChange
@@ -75,22 +76,27 @@ class StandbyStarter(msgspec.Struct, frozen=True):
                     secrets=change.secrets,
                 )
             )
+        started = [(change, list_started_standbys(state, deploy, change)) for change in changes]
+        unready = {c.service for c, allocs in started if all(a.status != "healthy" for a in allocs)}
         awaited = {
             change.service
-            for change in changes
-            for alloc in list_started_standbys(state, deploy, change)
-            if not await self._advance_alloc(alloc, change)
+            for change, allocs in started
+            for alloc in allocs
+            if not await self._advance_alloc(alloc, change, unready)
         }
-        down = {change.service for change in changes} & {*list_down_services(state, deploy)}
-        if down := down.difference(running):
+        if down := {c.service for c in changes} & {*list_down_services(state, deploy, running)}:
             awaited &= down
         if placements == [] and not awaited:
             return True
         await self.agents.wait_for_change(state, next_report, POLL_INTERVAL_S)
         return False
 
-    async def _advance_alloc(self, alloc: Allocation, change: ServiceChange) -> bool:
-        """Start a standby or record its progress. Return True if it can take traffic."""
+    async def _advance_alloc(
+        self, alloc: Allocation, change: ServiceChange, unready: set[str]
+    ) -> bool:
+        """Start a standby, unless it depends on an `unready` service, or record its progress.
+        Return True if it can take traffic.
+        """
         state = self.ledger.state
         if alloc.standby_secrets != change.secrets:  # a user has applied a new value meanwhile
             await self.ledger.propose_command(make_standby_stop(alloc))
@@ -115,7 +121,8 @@ class StandbyStarter(msgspec.Struct, frozen=True):
             await self.ledger.propose_command(
                 c.SetAllocStatus(alloc=alloc.id, status=status, was=alloc.status, reason=reason)
             )
-        elif condition == "unheard":
+        elif condition == "unheard" and unready.isdisjoint(spec.depends_on):
+            await wait_for_staged_calls(state, self.agents, alloc)
             term = self.ledger.raft_term
             agent.send_start_request_once(
                 alloc.id, alloc.restarts, lambda: alloc_start_request(state, alloc, term)
