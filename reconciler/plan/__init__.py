@@ -30,7 +30,7 @@ The package `data` decides which data a deploy can change or lose.
 | Which deploys and services are watched? | `default_watch`, `stateful_services`, `standby_choice` |
 | Does a watch pass? | `watches`, `error_rate_rollback`, `worker_failures` |
 | Can a failed watch bring the old version back? | `revert_preparation`, `unproven_releases` |
-| Which request compares two versions? | `route_requests` |
+| Which request compares two versions, and whom does it reach? | `route_requests`, `staged_calls` |
 | What does a source's rollback deploy? | `rollback` |
 | What else does a rollback change? | `rollback_effects` |
 | How is a spec stored, or exported? | `spec_commands`, `manifest_export` |
