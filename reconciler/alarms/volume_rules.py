@@ -31,9 +31,10 @@ from reconciler.plan.backups.verification import (
     find_newest_verified_backup,
     find_verification_problem,
 )
+from reconciler.plan.data.image_directories import unpersisted_data_warnings
 from reconciler.plan.repository_repair import advise_repository_repair
 from reconciler.plan.volume_recovery import list_volume_outcomes
-from reconciler.plan.volumes import requested_volume_size, unpersisted_data_warnings
+from reconciler.plan.volumes import requested_volume_size
 from reconciler.util.containment import contain
 from reconciler.util.sizes import format_approximate_size
 
@@ -242,15 +243,16 @@ def _is_move_still_needed(state: State, volume: str, now_ms: int) -> bool:
 def evaluate_ephemeral_data_alarms(
     state: State, observed: AlarmEvaluationInputs
 ) -> Iterator[Alarm]:
-    """Yield alarms for `VOLUME` directories of images whose data is lost with the container."""
+    """Yield alarms for the data directories of images that are lost with the container."""
     declared: dict[str, set[str]] = {}
     for report in observed.nodes.values():
         for alloc_id, directories in report.image_volumes.items():
             allocation = state.allocations.get(alloc_id)
             if allocation is not None and allocation.live:
                 declared.setdefault(allocation.service, set()).update(directories)
-    for name, service_dirs in sorted(declared.items()):
+    for name in sorted(state.services):
         with contain("service", name):
+            service_dirs = declared.get(name, ())
             spec = state.live_spec(name)
             warnings = tuple(unpersisted_data_warnings(spec, service_dirs, state)) if spec else ()
             if warnings:

@@ -47,7 +47,7 @@ service "web" {
 }
 """
 SHOP = f"""{WEB}
-service "cache" {{ image = "REG/redis:TAG"; port = 6379 }}
+service "cache" {{ image = "REG/redis:TAG"; port = 6379; tmpfs = ["/data"] }}
 service "media" {{
   image = "REG/web:v1"; port = 3000
   volume "media" {{ path = "/media"; size = "10M" }}

@@ -129,7 +129,7 @@ def upgrade_warnings(cluster: PlanningCluster, spec: ServiceSpec) -> list[str]:
         ("pgvector/pgvector:pg17", "pgvector/pgvector:pg16@sha256:" + "1" * 64, "changes"),
         ("postgis/postgis:16-3.4", "postgis/postgis:16-3.5", ""),
         ("postgis/postgis:15-3.4", "postgis/postgis:16-3.4", "changes"),
-        ("timescale/timescaledb:2.14.2-pg16", "timescale/timescaledb-ha:pg16.4-ts2.17", ""),
+        ("timescale/timescaledb-ha:pg16.2-ts2.14", "timescale/timescaledb-ha:pg16.4-ts2.17", ""),
         ("timescale/timescaledb:latest-pg15", "timescale/timescaledb:latest-pg16", "changes"),
         ("bitnami/postgresql:15.4.0-debian-11-r0", "bitnami/postgresql:16", "changes"),
         ("ghcr.io/zalando/spilo-15:3.0-p1", "ghcr.io/zalando/spilo-16:3.0-p1", "changes"),

@@ -8,11 +8,11 @@ from msgspec.structs import replace
 from reconciler.fsm import commands as c
 from reconciler.language.spec import Volume
 from reconciler.plan.capacity import find_node_for_replica
+from reconciler.plan.data.image_directories import unpersisted_data_warnings
 from reconciler.plan.deploy_plan import REQUEST_DRAIN_ALLOWANCE_MS, InsufficientCapacityError
 from reconciler.plan.placement import CapacityShortage
 from reconciler.plan.volumes import (
     VolumeConflictError,
-    unpersisted_data_warnings,
     volume_blocked_reason,
     volume_not_found_error,
 )

@@ -9,7 +9,8 @@ import shutil
 import stat
 import subprocess
 from collections import Counter
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
+from itertools import filterfalse
 from pathlib import Path
 
 import msgspec
@@ -76,7 +77,7 @@ class RescueStore:
 
     async def prune(self, missing_bytes: int = 0, *, spares_databases: bool = False) -> int:
         """Delete expired rescues, and then others while they exceed a limit, or until
-        `missing_bytes` are freed: the disposable ones, then the oldest, and databases last. Return
+        `missing_bytes` are freed: in the order of `_order_for_eviction`. Return
         the bytes that were freed for lack of space.
         """
         async with self._lock:
@@ -107,17 +108,22 @@ class RescueStore:
         max_bytes = get_rescue_limit_bytes(disk.total, disk.free + self.used_bytes - database_bytes)
         quota_bytes = disk.total // RESCUE_DISK_DIVISOR
 
-        def rank(rescue: Rescue) -> tuple[bool, bool, bool, int]:
-            # A rescue that can never fit must not push out the others of its kind first.
-            can_fit = rescue.bytes <= (quota_bytes if rescue in databases else max_bytes)
-            return rescue in databases, not self.is_disposable(rescue), can_fit, rescue.since_ms
-
+        # A database's first rescue has the data from before any container started without it.
+        by_age = sorted(databases, key=lambda rescue: rescue.since_ms)
+        firsts = {(rescue.service, rescue.path): rescue for rescue in reversed(by_age)}
+        first_ids = {rescue.id for rescue in firsts.values()}
+        oldest_first = sorted(
+            self._rescues.values(), key=lambda rescue: (rescue.id in first_ids, rescue.since_ms)
+        )
+        sizes = {rescue: rescue.bytes for rescue in oldest_first if rescue.bytes}
+        # A rescue that can never fit must not push out the others first.
+        too_large = {r for r in sizes if r.bytes > (quota_bytes if r in databases else max_bytes)}
         freed_bytes = 0
         deferred_bytes = 0
-        for rescue in sorted(self._rescues.values(), key=rank):
+        for rescue in self._order_for_eviction(sizes, too_large):
             is_database = rescue in databases
             if is_database and spares_databases:
-                break
+                continue
             used_bytes = self.used_bytes - deferred_bytes
             if not is_database and used_bytes <= quota_bytes:
                 used_bytes -= database_bytes  # only the quota covers both kinds
@@ -128,19 +134,41 @@ class RescueStore:
                 continue
             if rescue.id in self._readers:
                 deferred_bytes += rescue.bytes  # being read: delete it later, not another rescue
-            elif rescue.bytes:
+            else:
                 await self._evict(rescue, excess or WRITE_FAILURE)
                 freed_bytes += rescue.bytes
         if freed_bytes:  # so that the space counts before anything else is deleted
             await asyncio.to_thread(measure_free_bytes, self.directory)
         return freed_bytes
 
+    def _order_for_eviction(
+        self, sizes: Mapping[Rescue, int], too_large: Collection[Rescue] = ()
+    ) -> list[Rescue]:
+        """Return rescues in the order in which they make room.
+
+        After the disposable ones and those that are `too_large`, the service that has most gives
+        one up, but its only one goes after those of all services that have several. Databases go
+        after other files, and otherwise each service loses its rescues in the order of `sizes`.
+        """
+        worthless = dict.fromkeys(filter(self.is_disposable, sizes))
+        worthless |= dict.fromkeys(filterfalse(self._is_irreplaceable, too_large))
+        remaining = Counter[str]()
+        ranks = {}
+        others = sorted(
+            (rescue for rescue in sizes if rescue not in worthless),
+            key=lambda rescue: (self._is_irreplaceable(rescue), rescue not in too_large),
+        )
+        for rescue in reversed(others):
+            is_only = rescue.service not in remaining and rescue not in too_large
+            remaining[rescue.service] += sizes[rescue]
+            ranks[rescue] = (is_only, self._is_irreplaceable(rescue), -remaining[rescue.service])
+        return [*worthless, *sorted(others, key=ranks.__getitem__)]
+
     async def _free_inodes(self) -> int:
         """Apply the limits for bytes to inodes, and return the bytes that this frees.
 
-        Small files in a quarter of a default ext4 disk use all of its inodes. After the disposable
-        rescues, those with the most files are deleted, because the others would free few inodes.
-        Databases go last.
+        Small files in a quarter of a default ext4 disk use all of its inodes. A service first loses
+        its rescues with the most files, because the others would free few inodes.
         """
         disk = await asyncio.to_thread(os.statvfs, self.directory.parent)
         free_inodes = disk.f_favail
@@ -154,15 +182,8 @@ class RescueStore:
                 counts[rescue] = await asyncio.to_thread(_count_inodes, self.directory / rescue.id)
         self._inodes = counts
         freed_bytes = 0
-        for rescue in sorted(
-            counts,
-            key=lambda item: (
-                self._is_irreplaceable(item),
-                not self.is_disposable(item),
-                -counts[item],
-                item.since_ms,
-            ),
-        ):
+        largest_first = sorted(counts.items(), key=lambda item: (-item[1], item[0].since_ms))
+        for rescue in self._order_for_eviction(dict(largest_first)):
             if sum(counts.values()) <= get_rescue_limit_bytes(disk.f_files, free_inodes):
                 break
             free_inodes += counts.pop(rescue)  # a rescue that is being read is deleted later

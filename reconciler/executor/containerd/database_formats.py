@@ -6,6 +6,7 @@ import os
 import re
 import stat
 from collections.abc import Iterable
+from itertools import chain
 from pathlib import Path
 
 JOURNAL_SUFFIXES = ("-wal", "-shm", "-journal", ".wal")
@@ -21,21 +22,21 @@ _HEADERS = {
 }
 """The databases that are one file, by the start of that file."""
 _MARKERS = {
-    "PostgreSQL": r"PG_VERSION",
-    "MariaDB": r"aria_log_control",  # before MySQL, whose file it has too
-    "MySQL": r"ibdata1",
-    "MongoDB": r"WiredTiger",
-    "LevelDB": r"MANIFEST-\d+",  # also RocksDB and Pebble
-    "LMDB": r"data\.mdb",
-    "Redis": r".*\.aof\.manifest",
-    # Elasticsearch and OpenSearch keep their indexes and logs below the directory with that lock.
-    "Lucene": r"segments_[0-9a-z]{1,6}|node\.lock",
-    "ClickHouse": r"preprocessed_configs|format_version\.txt",
-    "RabbitMQ": r"msg_stores|nodes_running_at_shutdown|schema\.DAT",
-    "Prometheus": r"chunks_head|queries\.active",
+    "PostgreSQL": (r"PG_VERSION",),
+    "MariaDB": (r"aria_log_control",),  # before MySQL, whose file it has too
+    "MySQL": (r"ibdata1",),
+    "MongoDB": (r"WiredTiger",),
+    "LevelDB": (r"MANIFEST-\d+",),  # also RocksDB and Pebble
+    "LMDB": (r"data\.mdb",),
+    "Redis": (r".*\.aof\.manifest",),
+    "Lucene": (r"segments_[0-9a-z]{1,6}",),
+    "Elasticsearch": (r"node\.lock", r"_state"),  # Lucene's indexes, and the logs beside them
+    "ClickHouse": (r"preprocessed_configs|format_version\.txt",),
+    "RabbitMQ": (r"msg_stores|nodes_running_at_shutdown|schema\.DAT",),
+    "Prometheus": (r"chunks_head|queries\.active",),
 }
-"""The databases that are a directory, by the name of an entry in it."""
-_MARKER_RE = re.compile("|".join(f"(?P<{name}>{pattern})" for name, pattern in _MARKERS.items()))
+"""The databases that are a directory, by the entries that it must have."""
+_MARKER_RE = re.compile("|".join(chain.from_iterable(_MARKERS.values())))
 
 
 def identify_database_directory(names: Iterable[str]) -> str:
@@ -43,8 +44,16 @@ def identify_database_directory(names: Iterable[str]) -> str:
 
     Such a directory must stay whole.
     """
-    kinds = {match.lastgroup for match in map(_MARKER_RE.fullmatch, names) if match}
-    return next((kind for kind in _MARKERS if kind in kinds), "")
+    markers = list(filter(_MARKER_RE.fullmatch, names))
+    for kind, patterns in _MARKERS.items() if markers else ():
+        if all(any(re.fullmatch(pattern, name) for name in markers) for pattern in patterns):
+            return kind
+    return ""
+
+
+def has_database_name(name: str) -> bool:
+    """Return True for the name of a marker, or one that suggests a database or its journal."""
+    return name.endswith(_LIKELY_SUFFIXES + JOURNAL_SUFFIXES) or bool(_MARKER_RE.fullmatch(name))
 
 
 def identify_database_file(path: str | Path) -> str:

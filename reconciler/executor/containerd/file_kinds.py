@@ -21,7 +21,7 @@ DISPOSABLE_DIRECTORY_RE = re.compile(
 DISPOSABLE_FILE_RE = re.compile(
     r"""(?isx)
     .*[._]log([.-]\d[\d._-]*)?(\.gz)? | nohup\.out | core(\.\d+)?
-    | .*\.(te?mp|swp|cache|pid|lock|sock|py[co]|class) | .*-shm
+    | .*\.(te?mp|swp|cache|pid|lock|sock|py[co]|class) | .*-shm | lock\.mdb
     | \..*(hist|history|hsts?)(\.\w+)? | \.viminfo | \.dbshell | celerybeat-schedule.*
     """
 )

@@ -9,11 +9,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import glob
 import hashlib
 import os
 import shutil
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
+from itertools import islice
 from pathlib import Path, PurePosixPath
 
 import msgspec
@@ -26,7 +28,9 @@ from reconciler.executor.containerd.client import ContainerdClient, RuntimeUnava
 from reconciler.executor.containerd.generated import containers_pb2
 from reconciler.executor.containerd.rescue_record import MAX_NAMED_FILES, Rescue, WrittenDatabase
 from reconciler.executor.containerd.rootfs import (
+    ALL_DATABASES_LABEL,
     ANONYMOUS_VOLUMES_LABEL,
+    CGROUP_LABEL,
     SnapshotLayers,
     get_container_record,
     get_snapshot_mounts,
@@ -39,10 +43,12 @@ from reconciler.executor.containerd.written_files import (
 )
 from reconciler.util.disk_limits import compute_disk_reserve_bytes
 from reconciler.util.files import sync_directory, write_private_file
+from reconciler.util.processes import pids_in_cgroup
 
 log = structlog.get_logger()
 
 MAX_RESCUES_PER_CONTAINER = 20
+MAX_OPEN_FILES = 20_000
 MAX_HEALTH_CHANGES = 1001
 """The limit on recorded health changes. It is odd so that the last record means "healthy": all
 later writes then count as data.
@@ -163,7 +169,7 @@ async def _search_and_keep(
 async def find_written_databases(
     client: ContainerdClient, container_id: str
 ) -> list[WrittenDatabase]:
-    """Return the SQLite databases that a rescue would keep if a running container were removed.
+    """Return the databases that a rescue would keep if a running container were removed.
 
     Raises MillError if the container does not exist, or cannot be searched.
     """
@@ -175,7 +181,12 @@ async def find_written_databases(
 
     def search() -> list[WrittenDatabase]:
         changes = _read_health_changes(health_path)
-        return _create_search(record, layers, changes).find_sqlite_databases() if changes else []
+        if not changes:
+            return []
+        open_files = _list_open_files(record.labels.get(CGROUP_LABEL, ""))
+        databases = _create_search(record, layers, changes, open_files).find_databases()
+        covers_all = ALL_DATABASES_LABEL in record.labels
+        return [item for item in databases if covers_all or item.kind == "SQLite"]
 
     try:
         return await asyncio.to_thread(search)
@@ -183,15 +194,28 @@ async def find_written_databases(
         raise Unavailable(f"cannot search the files of {record.id}: {error.strerror}") from error
 
 
+def _list_open_files(cgroup: str) -> set[PurePosixPath]:
+    """Return the paths, as the container sees them, of the files that its processes have open."""
+    links = (link for pid in pids_in_cgroup(cgroup) for link in glob.iglob(f"/proc/{pid}/fd/*"))
+    paths = set()
+    for link in islice(links, MAX_OPEN_FILES):
+        with contextlib.suppress(OSError):
+            paths.add(PurePosixPath(os.readlink(link)))
+    return {path for path in paths if path.is_absolute()}
+
+
 def _create_search(
-    record: containers_pb2.Container, layers: SnapshotLayers, changes: Sequence[int]
+    record: containers_pb2.Container,
+    layers: SnapshotLayers,
+    changes: Sequence[int],
+    open_files: Collection[PurePosixPath] = (),
 ) -> WrittenFileSearch:
     def resolve(path: str) -> PurePosixPath:
         return PurePosixPath(layers.resolve_symlinks(path))
 
     workdir = msgspec.json.decode(record.spec.value).get("process", {}).get("cwd", "/")
     mounts = {resolve(mount.destination) for mount in list_recorded_mounts(record)}
-    return WrittenFileSearch(layers.directories, resolve(workdir), mounts, changes)
+    return WrittenFileSearch(layers.directories, resolve(workdir), mounts, changes, open_files)
 
 
 def keep_found_data(
@@ -212,10 +236,12 @@ def keep_found_data(
         return f"{template.service}.{digest[:8]}"
 
     parts = sorted(search.find_data(), key=lambda data: (not data.has_database, -data.bytes))
-    for data in parts[:MAX_RESCUES_PER_CONTAINER]:
+
+    def keep(data: DirectoryToRescue, *, is_remainder: bool = False) -> Rescue:
         rescue = replace(
             template,
-            id=make_id(data.path),
+            id=make_id("" if is_remainder else data.path),
+            is_search_incomplete=is_remainder,
             path=to_valid_text(str(data.path)),
             bytes=data.bytes,
             new_path=search.suggest_new_path(data.path) if data.names else "",
@@ -242,18 +268,25 @@ def keep_found_data(
             rescue = record_failure(
                 directory, rescue, reasons.get(error.errno, f"{error.strerror}")
             )
-        yield rescue
-    if not search.is_complete or len(parts) > MAX_RESCUES_PER_CONTAINER:
-        rescue = replace(template, id=make_id(""), is_search_incomplete=True)
-        yield record_failure(directory, rescue, "the search reached its limit of time or size")
+        return rescue
+
+    rescued = parts[:MAX_RESCUES_PER_CONTAINER]
+    yield from map(keep, rescued)
+    try:
+        if remainder := search.find_remainder(rescued, parts[len(rescued) :]):
+            yield keep(remainder, is_remainder=True)
+    except OSError as error:
+        notice = replace(template, id=make_id(""), is_search_incomplete=True)
+        yield record_failure(directory, notice, f"{error.strerror}")
 
 
 def _move_data(data: DirectoryToRescue, layer: Path, directory: Path, rescue: Rescue) -> None:
     write_private_file(directory / rescue.id / METADATA_FILE, msgspec.json.encode(rescue))
     source = layer / data.path.relative_to("/")
     destination = directory / rescue.id / DATA_DIR
-    if data.names:
-        destination.mkdir(exist_ok=True)
+    if data.entries:
+        for parent in {(destination / name).parent for name in data.entries}:
+            parent.mkdir(parents=True, exist_ok=True)
         for name in data.entries:
             (source / name).rename(destination / name)
     else:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from reconciler.versioned_structs import VersionedStruct
+from reconciler.versioned_structs import VersionedStruct, ignorable_by_older_nodes
 
 RESCUE_RETENTION_MS = 7 * 86_400_000
 MAX_NAMED_FILES = 5
@@ -26,7 +26,7 @@ class Rescue(VersionedStruct, frozen=True, kw_only=True):
     failure: str = ""
     """The reason why the files were not kept."""
     is_search_incomplete: bool = False
-    """True if this record only reports that the search of the container reached a limit."""
+    """True for the rescue of whatever the search left when it reached a limit."""
 
     @property
     def until_ms(self) -> int:
@@ -39,8 +39,9 @@ class Rescue(VersionedStruct, frozen=True, kw_only=True):
 
 
 class WrittenDatabase(VersionedStruct, frozen=True, kw_only=True, since=22):
-    """An SQLite file outside a container's volumes, and the paths that its rescue would have."""
+    """A database outside a container's volumes, and the paths that its rescue would have."""
 
     path: str
     directory: str
     new_path: str = ""
+    kind: str = ignorable_by_older_nodes("SQLite")

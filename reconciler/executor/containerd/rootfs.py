@@ -54,6 +54,8 @@ STOP_SIGNAL_LABEL = "mill.stop-signal"
 CGROUP_LABEL = "mill.cgroup"
 CPU_MAX_LABEL = "mill.cpu-max"
 ANONYMOUS_VOLUMES_LABEL = "mill.leaves"
+ALL_DATABASES_LABEL = "mill.all-databases"
+"""Missing before 0.23.0. In such a container, only an SQLite database gets a deploy refused."""
 GROUPS_LABEL = "mill.groups"
 """The IDs of the manifest's `groups`, which also apply to a command that runs as another user."""
 """These labels on a container record hold the settings needed after its creation, possibly by a
@@ -160,6 +162,7 @@ async def ensure_container_record(
         | ({GROUPS_LABEL: " ".join(map(str, group_ids))} if group_ids else {})
         | {STOP_SIGNAL_LABEL: spec.stop_signal or spec.image.config.stop_signal}
         | {CGROUP_LABEL: spec.cgroup, CPU_MAX_LABEL: str(spec.cpu_max_milli)}
+        | {ALL_DATABASES_LABEL: "true"}
         | {ANONYMOUS_VOLUMES_LABEL: msgspec.json.encode(preserved_paths).decode()},
         snapshotter=client.snapshotter,
         snapshot_key=spec.id,

@@ -1,4 +1,4 @@
-"""Find the `VOLUME` directories of an image whose data each new container would lose.
+"""Find the data directories of an image that each new container would lose.
 
 Admission checks the images that it can read from their registry. A deploy checks the others, such
 as those that it builds, once its nodes have pulled them.
@@ -12,9 +12,12 @@ from reconciler.executor.containerd.file_kinds import is_disposable_directory
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, DeployFailure
 from reconciler.language.spec import ServiceSpec
+from reconciler.plan.data.image_directories import (
+    describe_unpersisted_data,
+    list_uncovered_directories,
+)
 from reconciler.plan.data.unsafe_changes import UnsafeChange, describe_changes
 from reconciler.plan.releases.obstacles import format_allow_unsafe
-from reconciler.plan.volumes import describe_unpersisted_data, list_uncovered_directories
 
 
 def find_uncovered_volumes(

@@ -53,7 +53,7 @@ class DeleteRescueResponse(VersionedStruct, frozen=True, since=18):
 
 
 class FindDatabasesRequest(VersionedStruct, frozen=True, kw_only=True, since=22):
-    """A request for the SQLite databases that a running container has outside its volumes."""
+    """A request for the databases that a running container has outside its volumes."""
 
     alloc: str
 

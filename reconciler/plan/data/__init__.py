@@ -6,5 +6,5 @@
 | Which backups precede a new image, and which digest stays? | `upgrades` |
 | What does a rollback with data restore? | `data_rollback` |
 | May the old image fail on the data? | `database_upgrades`, `upgraded_data_advice` |
-| Would a service lose its data? | `unsafe_changes` |
+| Would a service lose its data? | `unsafe_changes`, `image_directories` |
 """

@@ -14,6 +14,7 @@ from reconciler.plan.diff import ServiceDiff
 
 UPGRADE_GUIDE = "docs/guides/database-upgrades.md"
 
+_SYSTEMS = {"musl": "an Alpine image", "glibc": "a Debian or Ubuntu image"}
 _DATA_PATH_RE = re.compile(r"postgres|pgdata|pgsql|mysql|mariadb|mongo|^/data/db")
 
 
@@ -41,7 +42,7 @@ class MajorVersionChange(NamedTuple):
 
     @property
     def is_refused(self) -> bool:
-        """True if the tags show a PostgreSQL server that cannot start on these files."""
+        """True if the tags show a PostgreSQL server that cannot use these files."""
         is_client = not self.spec.port and bool(self.spec.command or self.spec.entrypoint)
         return (
             self.old.engine == self.new.engine == "PostgreSQL"
@@ -49,7 +50,17 @@ class MajorVersionChange(NamedTuple):
             and not (self.is_return or is_client)
         )
 
+    @property
+    def changes_only_libc(self) -> bool:
+        return _changes_libc(self.old, self.new) and not _changes_numbers(self.old, self.new)
+
     def describe(self) -> str:
+        if self.changes_only_libc:
+            return (
+                f"{self.spec.name} changes from {_SYSTEMS[self.old.libc]} of PostgreSQL to "
+                f"{_SYSTEMS[self.new.libc]} on the existing {self.storage}. These sort text "
+                "differently, so its indexes would miss rows, and it counts as a new major version"
+            )
         return (
             f"{self.spec.name} {_describe_change(self.old, self.new)} its major version from "
             f"{self.old.describe()} to {self.new.describe()} on the existing {self.storage}"
@@ -83,7 +94,11 @@ def list_major_version_changes(
 def database_upgrade_warnings(diffs: Sequence[ServiceDiff], state: State) -> Iterator[str]:
     """Yield a warning for each change of a major version that admission does not refuse."""
     for change in list_major_version_changes(diffs, state):
-        if not change.is_refused:
+        if change.is_refused:
+            continue
+        if change.changes_only_libc:
+            yield f"{change.describe()}: if the other image has written to it, see {UPGRADE_GUIDE}"
+        else:
             yield (
                 f"{change.describe()}: it may not start on that data, or convert it so that a "
                 f"rollback cannot read it. Back it up first, and see {UPGRADE_GUIDE}"
@@ -92,9 +107,18 @@ def database_upgrade_warnings(diffs: Sequence[ServiceDiff], state: State) -> Ite
 
 def _describe_change(old: DatabaseVersion, new: DatabaseVersion) -> str:
     """Return "changes", "may change" if a tag does not tell, or "" for the same major version."""
-    if old.engine != new.engine or any(a != b for a, b in zip(old.major, new.major, strict=False)):
+    if _changes_numbers(old, new) or _changes_libc(old, new):
         return "changes"
     return "" if old.major and old.major == new.major else "may change"
+
+
+def _changes_numbers(old: DatabaseVersion, new: DatabaseVersion) -> bool:
+    pairs = zip(old.major, new.major, strict=False)
+    return old.engine != new.engine or any(a != b for a, b in pairs)
+
+
+def _changes_libc(old: DatabaseVersion, new: DatabaseVersion) -> bool:
+    return bool(old.libc and new.libc) and old.libc != new.libc
 
 
 class _Storage(NamedTuple):

@@ -135,9 +135,10 @@ def find_postgres_upgrades(diffs: Sequence[ServiceDiff], state: State) -> Iterat
         if change.is_refused:
             old = state.live_spec(change.spec.name)
             line = f"write: image = {quote_string(old.image)}" if old else "keep the old image"
+            effect = "" if change.changes_only_libc else ", and cannot start on those files"
             yield UnsafeChange(
                 change.spec,
-                f"{change.describe()}, and cannot start on those files",
+                change.describe() + effect,
                 f"To upgrade, load a dump into a new volume, as in {UPGRADE_GUIDE}. Until then, "
                 + line,
             )

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from reconciler.executor.agent.rescue_store import RescueStore
 from reconciler.executor.agent.volumes import NodeVolumeManager, VolumeMounts, measure_disk_usage
 from reconciler.executor.containerd import written_files
-from reconciler.executor.containerd.rescue_record import RESCUE_RETENTION_MS
+from reconciler.executor.containerd.rescue_record import RESCUE_RETENTION_MS, Rescue
 from tests.executor.rescues import read_files, rescue_files, write_files
 from tests.support.requirements import require_privileges
 from tests.support.wait import wait_until
@@ -234,17 +234,88 @@ def test_links_are_not_followed(tmp_path: Path) -> None:
     assert read_files(tmp_path / "host") == {"a.db": "host"}
 
 
-def test_search_that_reaches_a_limit_says_so_and_keeps_whole_directories(
+@pytest.mark.parametrize(
+    ("setting", "limit"),
+    [
+        ("MAX_SEARCHED_ENTRIES", 12),
+        ("MAX_LISTED_NAMES", 3),
+        ("MAX_SUBDIRECTORIES", 1),
+        ("MAX_DEPTH", 3),
+        ("SEARCH_TIMEOUT_S", 0),
+    ],
+)
+def test_search_that_reaches_a_limit_loses_no_data_and_takes_no_mount(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, setting: str, limit: int
+) -> None:
+    patterns = ("app/uploads/{}", "app/{}.json", "var/lib/shop/{}/order")
+    files = {pattern.format(number): "1" for pattern in patterns for number in range(20)}
+    monkeypatch.setattr(written_files, setting, limit)
+    ignored = make_files("tmp/a var/lib/db/rows")
+    rescues = rescue_files(tmp_path, tmp_path, files | ignored, mounts=["/var/lib/db"])
+    assert list_rescued_paths(tmp_path, rescues) == {*files}
+    assert rescues[-1].is_search_incomplete
+
+
+def list_rescued_paths(directory: Path, rescues: list[Rescue]) -> set[str]:
+    return {
+        str(Path(rescue.path[1:], name))
+        for rescue in rescues
+        for name in read_files(directory / rescue.id / "data")
+    }
+
+
+def test_directories_beyond_the_limit_of_rescues_are_kept_together(tmp_path: Path) -> None:
+    files = {f"srv/{number}/notes": "1" for number in range(25)}
+    image = {f"srv/{number}/main.py": "code" for number in range(25)}
+    rescues = rescue_files(tmp_path, tmp_path, files, image=image)
+    assert (len(rescues), list_rescued_paths(tmp_path, rescues)) == (21, {*files})
+
+
+def test_large_directory_with_data_is_one_ordinary_rescue(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(written_files, "MAX_SEARCHED_ENTRIES", 10)
     files = {f"app/uploads/{number}": "1" for number in range(20)}
-    monkeypatch.setattr(written_files, "MAX_SEARCHED_ENTRIES", 5)
-    kept, notice = rescue_files(tmp_path, tmp_path, files)
-    assert len(read_files(tmp_path / kept.id / "data")) == 20
-    assert notice.is_search_incomplete
-    monkeypatch.setattr(written_files, "SEARCH_TIMEOUT_S", 0)
-    (notice,) = rescue_files(tmp_path, tmp_path, files)
-    assert notice.is_search_incomplete
+    (rescue,) = rescue_files(tmp_path, tmp_path, files)
+    assert list_rescued_paths(tmp_path, [rescue]) == {*files}
+
+
+def test_database_in_the_working_directory_is_one_rescue(tmp_path: Path) -> None:
+    files = make_files("db/PG_VERSION db/base/1 db/global/2")
+    (rescue,) = rescue_files(tmp_path, tmp_path, files, image={"db/base/.keep": ""}, workdir="/db")
+    assert list_rescued_paths(tmp_path, [rescue]) == {*files}
+
+
+@pytest.mark.parametrize(
+    ("rescues", "evicted"),
+    [
+        ("a/x.db:5 b/x.db:90 b/x.db:80 b/x.db:80", [2]),
+        ("a/x:150 b/x:60 b/x:60", [1]),
+        ("a/x:150 b/x.db:60 b/x.db:60", [2]),
+        ("a/x:20 a/x:20 b/x:110 b/x:110", [2]),
+        ("a/x:100 b/x:160", [1]),
+        ("a/x.db:160 b/x:100", [1]),
+    ],
+)
+async def test_service_that_has_most_makes_room_and_an_only_rescue_goes_last(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rescues: str, evicted: list[int]
+) -> None:
+    """Each rescue is `SERVICE/FILE:BYTES`, oldest first. Together, they may have 250 bytes."""
+
+    async def measure(directory: Path) -> int:
+        return sum(map(len, read_files(directory).values()))
+
+    store = RescueStore(tmp_path / "rescues", measure, lambda: None)
+    await store.prune()
+    ids = []
+    for number, text in enumerate(rescues.split()):
+        path, size = text.split(":")
+        (rescue,) = rescue_files(tmp_path, store.directory, {path: "x" * int(size)})
+        store.add([replace(rescue, service=path[0], since_ms=rescue.since_ms + number)])
+        ids.append(rescue.id)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=1000, free=700))
+    await store.prune()
+    assert [ids.index(rescue.id) for rescue in store.reports if rescue.failure] == evicted
 
 
 def test_files_are_not_copied_to_another_mount(tmp_path: Path) -> None:

@@ -1,5 +1,6 @@
 """Volumes as containers see them: initialized from the image, and kept for the next container."""
 
+import asyncio
 import os
 import stat
 import threading
@@ -9,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from reconciler.errors import Unprocessable
-from reconciler.executor.containerd import pull
+from reconciler.executor.containerd import pull, rootfs, written_files
 from reconciler.executor.containerd.anonymous_volumes import read_volume_metadata
 from reconciler.executor.containerd.client import ContainerdClient
 from reconciler.executor.containerd.containers import (
@@ -18,7 +19,7 @@ from reconciler.executor.containerd.containers import (
     reset_root_file_system,
     wait_for_container,
 )
-from reconciler.executor.containerd.file_rescue import record_health_change
+from reconciler.executor.containerd.file_rescue import find_written_databases, record_health_change
 from reconciler.executor.containerd.generated.types_pb2 import Mount
 from reconciler.executor.containerd.oci_runtime_spec import (
     BindMount,
@@ -351,3 +352,39 @@ async def test_reset_rescues_written_files_but_no_volume_and_nothing_of_a_restar
     assert read_files(client.rescues_dir / rescue.id / "data") == {"a": "up\n"}
     (orphan,) = client.orphaned_volumes_dir.iterdir()
     assert read_files(orphan / "data") == {"a": "rows\n"}
+
+
+@pytest.mark.parametrize(("is_old", "kinds"), [(False, ["SQLite", "LMDB"]), (True, ["SQLite"])])
+async def test_search_finds_an_open_database_and_only_sqlite_in_a_container_of_0_22(
+    client: ContainerdClient,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    is_old: bool,
+    kinds: list[str],
+) -> None:
+    files = [LayerFile("busybox", find_busybox().read_bytes(), mode=0o755)]
+    with serve_fake_registry() as registry:
+        registry.add_image("v1", build_image([build_layer(files)], {"Entrypoint": ["/busybox"]}))
+        pulled = await pull.pull_image(
+            client, f"{registry.host}/web:v1", None, None, ignore_progress
+        )
+    client.rescues_dir = tmp_path / "rescues"
+    script = (
+        "/busybox mkdir /files /index; for n in $(/busybox seq 3000); do echo >/files/$n; done; "
+        "echo >/index/data.mdb; exec 3>/files/1500; printf 'SQLite format 3\\0' >&3; "
+        "exec /busybox sleep 1000"
+    )
+    spec = ContainerSpecFactory(tmp_path, pulled).spec("web-1", command=("sh", "-ec", script))
+    if is_old:
+        monkeypatch.setattr(rootfs, "ALL_DATABASES_LABEL", "mill.unknown")
+    monkeypatch.setattr(written_files, "MAX_SEARCHED_ENTRIES", 40)
+    record_health_change(client, "web-1", is_healthy=True)
+    await create_and_start(client, spec)
+    try:
+        databases = []
+        async with asyncio.timeout(30):
+            while "/files/1500" not in (database.path for database in databases):
+                databases = await find_written_databases(client, "web-1")
+        assert [database.kind for database in databases] == kinds
+    finally:
+        await remove_container(client, "web-1")

@@ -53,7 +53,9 @@ service "mariadb" {{
   health {{ tcp = true; interval = "200ms"; unhealthy = 10 }}
   volume "mariadb" {{ path = "/data"; size = "256Mi" }}
 }}
-service "redis" {{ image = "REG/redis:v1"; port = 6379; strategy = "recreate"; COMMON }}
+service "redis" {{
+  image = "REG/redis:v1"; port = 6379; strategy = "recreate"; disposable_paths = ["/data"]; COMMON
+}}
 service "grpc" {{
   image = "REG/python:v1"; command = ["/servers.py", "grpc"]; port = 8080; replicas = 2; COMMON
   stop_timeout = "3s"; WATCH

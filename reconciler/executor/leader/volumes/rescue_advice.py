@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from pathlib import PurePosixPath
 
 import msgspec
@@ -17,11 +17,13 @@ from reconciler.executor.leader.deploy_warnings import add_lasting_warning
 from reconciler.executor.rpc.messages import OrphanedVolumeReport
 from reconciler.fsm.state import AllocOrRun, State
 from reconciler.fsm.state_records import Allocation, Deploy, WarningLabel, persistent_volumes
+from reconciler.language.known_images import lookup_image_defaults
 from reconciler.language.source_text_and_errors import quote_string
 from reconciler.language.spec import ServiceSpec
 from reconciler.language.value_parsers import container_path_error
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.volumes import suggest_volume_name
+from reconciler.util.sizes import format_approximate_size
 
 
 class RescueTarget(msgspec.Struct, frozen=True):
@@ -41,6 +43,11 @@ def list_rescues(agents: AgentPool) -> dict[Rescue, str]:
         for rescue in agent.heartbeat.rescues
     ]
     return dict(sorted(pairs, key=lambda pair: (-pair[0].since_ms, pair[0].id)))
+
+
+def sort_by_size(rescues: Iterable[Rescue]) -> list[Rescue]:
+    """Return the largest rescue first. Of equal ones, the later are more likely to be empty."""
+    return sorted(rescues, key=lambda rescue: (-rescue.bytes, rescue.since_ms))
 
 
 def find_targets(rescue: Rescue, spec: ServiceSpec | None) -> list[RescueTarget]:
@@ -144,10 +151,12 @@ def list_rescue_warnings(
     rescues: Sequence[Rescue], spec: ServiceSpec | None, state: State, agents: AgentPool
 ) -> Iterator[str]:
     """Yield a warning for each directory among the rescues of one service."""
-    groups: dict[tuple[str, str, str], list[Rescue]] = {}
+    groups: dict[tuple[str, str, bool, str], list[Rescue]] = {}
+    rescues = [_without_needless_new_path(rescue, spec) for rescue in rescues]
     for rescue in rescues:
         if not is_disposable(rescue, spec):
-            groups.setdefault((rescue.path, rescue.new_path, rescue.failure), []).append(rescue)
+            key = (rescue.path, rescue.new_path, rescue.is_search_incomplete, rescue.failure)
+            groups.setdefault(key, []).append(rescue)
     names = _suggest_volume_names(rescues, spec, state, agents) if spec else {}
     with_orphans = {
         orphan.service
@@ -160,6 +169,12 @@ def list_rescue_warnings(
         yield " ".join(_iter_warning_sentences(group, spec, volume, with_orphans)).removesuffix(".")
 
 
+def _without_needless_new_path(rescue: Rescue, spec: ServiceSpec | None) -> Rescue:
+    """Let a volume cover a known image's data directory, although it is its working directory."""
+    is_data_dir = spec is not None and lookup_image_defaults(spec.image).data_dir == rescue.path
+    return replace(rescue, new_path="") if is_data_dir else rescue
+
+
 def _suggest_volume_names(
     rescues: Sequence[Rescue], spec: ServiceSpec, state: State, agents: AgentPool
 ) -> dict[str, str]:
@@ -167,7 +182,8 @@ def _suggest_volume_names(
     used_names = {spec.name_in_production, *state.volumes, *(item.name for item in spec.volumes)}
     if spec.environment:  # the advice is for the manifest, which production reads too
         used_names |= {name.removesuffix(f"-{spec.environment.name}") for name in used_names}
-    others = [rescue for rescue in list_rescues(agents) if rescue.service == spec.name]
+    own = (rescue for rescue in list_rescues(agents) if rescue.service == spec.name)
+    others = [_without_needless_new_path(rescue, spec) for rescue in own]
     names: dict[str, str] = {}
     for rescue in sorted((*rescues, *others), key=lambda item: (item.since_ms, item.path)):
         path = rescue.new_path or rescue.path
@@ -183,11 +199,12 @@ def _iter_warning_sentences(
     rescue = group[0]
     prefix = f"{rescue.service}: a removed container wrote"
     if rescue.is_search_incomplete:
-        yield (
-            f"{prefix} too much outside its volumes to search. "
-            "Only the rescues in `mill volume list` were kept. Give its large directories a "
-            "volume, with `ephemeral = true` if their files are disposable."
-        )
+        yield f"{prefix} too much outside its volumes to search all of {rescue.path}."
+        if rescue.failure:
+            yield f"The rest was not kept: {rescue.failure}."
+        else:
+            yield f"The rest is kept whole, as the rescue {rescue.id}."
+        yield "Give its large directories a volume, with `ephemeral = true` if they are disposable."
     else:
         paths = _list_paths(group)
         files = f"files in {rescue.path}" if paths == [rescue.path] else ", ".join(paths)
@@ -199,7 +216,7 @@ def _iter_warning_sentences(
         else:
             yield "New containers start without that data, which is kept for a week as a rescue."
         yield from _iter_choices(group, spec, volume, with_orphans)
-    if rescue.failure:
+    if rescue.failure or rescue.is_search_incomplete:
         commands = (f"`mill volume delete {item.id}`" for item in group[:MAX_NAMED_FILES])
         yield f"To dismiss this, run {' and '.join(commands)}."
 
@@ -239,31 +256,45 @@ def _iter_choices(
         else:
             when = "To bring the data back," if has_volume else "Deploy that, and then"
             yield f"{when} run `{keep}`."
+        if has_volume and has_database:  # it never expires, and may be a nearly empty one
+            for item in sort_by_size(group)[:MAX_NAMED_FILES]:
+                size = format_approximate_size(item.bytes)
+                yield f"To discard the rescue of {size}, run `mill volume delete {item.id}`."
     if spec and not has_volume and has_database:
         yield _advise_disposal(group, spec)
 
 
-def advise_on_written_database(
-    database: WrittenDatabase, service: str, spec: ServiceSpec, state: State, agents: AgentPool
+def advise_on_written_databases(
+    databases: Sequence[WrittenDatabase],
+    service: str,
+    spec: ServiceSpec,
+    state: State,
+    agents: AgentPool,
 ) -> str:
-    """Return the changes to `spec` that keep or give up a database in a container of `service`."""
+    """Return the changes to `spec` that keep or give up the databases in one directory of a
+    container of `service`.
+    """
+    first = databases[0]
+    names = [posixpath.relpath(database.path, first.directory) for database in databases]
+    is_whole = "." in names or (len(names) > 1 and not first.new_path)
     rescue = Rescue(
         id="",
         service=service,
         alloc="",
-        path=database.directory,
+        path=first.directory,
         since_ms=state.time_ms,
-        new_path=database.new_path,
+        new_path=first.new_path,
+        names=() if is_whole else tuple(names),
         has_database=True,
     )
+    rescue = _without_needless_new_path(rescue, spec)
     name = _suggest_volume_names([rescue], spec, state, agents)[rescue.new_path or rescue.path]
     sentences = [f"To keep it, {_advise_volume([rescue], spec, name)}"]
-    if database.new_path:
-        moved = database.new_path / PurePosixPath(database.path).relative_to(database.directory)
-        sentences.append(f"Also change the app to use {printable(str(moved))}.")
+    if rescue.new_path:
+        moved = (str(PurePosixPath(rescue.new_path, name)) for name in names[:MAX_NAMED_FILES])
+        sentences.append(f"Also change the app to use {printable(', '.join(moved))}.")
     sentences.append("That deploy prints the command that brings the data into the volume.")
-    directory, file = posixpath.split(database.path)
-    sentences.append(_advise_disposal([replace(rescue, path=directory, names=(file,))], spec))
+    sentences.append(_advise_disposal([rescue], spec))
     return " ".join(sentences).removesuffix(".")
 
 

@@ -1,4 +1,4 @@
-"""Find the SQLite databases that a deploy would lose with a service's only container."""
+"""Find the databases that a deploy would lose with a service's only container."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from reconciler.errors import MillError, printable
 from reconciler.executor.containerd.rescue_record import MAX_NAMED_FILES, Rescue, WrittenDatabase
 from reconciler.executor.leader.agent_connections import AgentPool
 from reconciler.executor.leader.volumes.rescue_advice import (
-    advise_on_written_database,
+    advise_on_written_databases,
     is_path_disposable,
     list_rescues,
 )
@@ -53,20 +53,22 @@ class UnsavedDatabaseFinder(msgspec.Struct, frozen=True):
         ]
         results = await asyncio.gather(*(self._search(alloc) for _, alloc in candidates))
         rescues = list_rescues(agents) if any(results) else {}
-        return [
-            UnsafeChange(
-                new,
-                f"{old.name} has the SQLite database {printable(database.path)} outside its "
-                "volumes, and a new container starts without it",
-                advise_on_written_database(database, old.name, new, state, agents),
-            )
-            for ((old, new), _), databases in zip(candidates, results, strict=True)
-            for database in [
-                item
-                for item in databases
-                if not is_path_disposable(item.path, new) and not _is_rescued(item, old, rescues)
-            ][:MAX_NAMED_FILES]
-        ]
+        changes = []
+        for ((old, new), _), databases in zip(candidates, results, strict=True):
+            by_directory: dict[str, list[WrittenDatabase]] = {}
+            for item in databases:
+                if not is_path_disposable(item.path, new) and not _is_rescued(item, old, rescues):
+                    by_directory.setdefault(item.directory, []).append(item)
+            for group in list(by_directory.values())[:MAX_NAMED_FILES]:
+                others = f" and {len(group) - 1} more" if len(group) > 1 else ""
+                danger = (
+                    f"{old.name} has the {printable(group[0].kind)} database "
+                    f"{printable(group[0].path)}{others} outside its volumes, and a new container "
+                    "starts without it"
+                )
+                advice = advise_on_written_databases(group, old.name, new, state, agents)
+                changes.append(UnsafeChange(new, danger, advice))
+        return changes
 
     async def _search(self, alloc: Allocation) -> Sequence[WrittenDatabase]:
         request = FindDatabasesRequest(alloc=alloc.id)
@@ -91,10 +93,10 @@ def _is_rescued(database: WrittenDatabase, spec: ServiceSpec, rescues: Iterable[
     path = PurePosixPath(database.path)
     return any(
         not 0 < len(rescue.names) <= MAX_NAMED_FILES
-        or path.relative_to(rescue.path).parts[0] in rescue.names
+        or {*path.relative_to(rescue.path).parts[:1]} <= {*rescue.names}
         for rescue in rescues
         if rescue.service == spec.name
         and rescue.has_database
         and not rescue.failure
-        and PurePosixPath(rescue.path) in path.parents
+        and path.is_relative_to(rescue.path)
     )

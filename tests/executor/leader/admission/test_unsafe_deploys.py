@@ -140,6 +140,24 @@ async def test_new_major_version_of_postgres_on_its_old_files_is_refused(
         assert "PostgreSQL 18 to PostgreSQL 15" in str(way_back.start.warnings)
 
 
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        ("postgres:15-alpine", "pgvector/pgvector:pg15"),
+        ("postgres:15.3", "postgres:15.4-alpine"),
+        ("postgres:15", "timescale/timescaledb:2.17.2-pg15"),
+        ("postgres:alpine", "postgres:latest"),
+    ],
+)
+async def test_change_of_postgres_between_alpine_and_debian_is_refused_once(
+    harness: AdmissionHarness, old: str, new: str
+) -> None:
+    await harness.deploy(database(old))
+    assert "sort text differently" in await expect_refusal(harness, database(new))
+    await harness.deploy(database(new), allow_unsafe=("db",))
+    assert not (await harness.admit(database(new, PG_DATA + 'env { A = "1" }'))).start.warnings
+
+
 async def test_new_major_version_of_postgres_on_its_old_folder_is_refused(
     harness: AdmissionHarness,
 ) -> None:
@@ -157,7 +175,11 @@ async def test_new_major_version_of_postgres_on_its_old_folder_is_refused(
 @pytest.mark.parametrize(
     ("old", "new"),
     [
-        (database("postgres:15.3"), database("postgres:15.4-alpine")),
+        (database("postgres:15.3"), database("pgvector/pgvector:0.8.0-pg15-bookworm")),
+        (database("postgres:15.3-alpine"), database("postgis/postgis:15-3.5-alpine")),
+        (database("postgres:15-alpine3.20"), database("timescale/timescaledb:2.17.2-pg15")),
+        (database("postgres:15-alpine"), database("postgres")),
+        (database("redis:7-alpine", volume("data")), database("redis:7", volume("data"))),
         (database("postgres:15"), database("postgres:latest")),
         (database("mysql:8.4"), database("mysql:9.0")),
         (database("postgres:15", ""), database("postgres:18", "")),
@@ -216,3 +238,56 @@ async def test_volume_that_leaves_the_images_directory_is_refused_with_one_advic
     moved = service_manifest(image=image, extra=volume("data", "/date"))
     assert "stores data in /data" in await expect_refusal(harness, moved)
     assert (await expect_refusal(harness, service_manifest(image=image))).count('volume "') == 1
+
+
+@pytest.mark.parametrize(
+    ("name", "extra", "directory"),
+    [
+        ("redis", "", "/data"),
+        ("valkey/valkey", 'command = ["valkey-server", "--appendonly", "yes"]', "/data"),
+        ("redis", volume("dumps", "/dumps"), "/data"),
+        ("getmeili/meilisearch", "", "/meili_data"),
+        ("louislam/uptime-kuma", "", "/app/data"),
+        ("metabase/metabase", "", "/metabase.db"),
+        ("redis", 'disposable_paths = ["/data"]', ""),
+        ("redis", volume("queue", "/queue") + 'command = ["--dir", "/queue"]', ""),
+        ("redis", volume("queue", "/queue") + 'file "/r.conf" { content = "dir /queue/" }', ""),
+        ("getmeili/meilisearch", volume("index", "/meili_data/data.ms"), ""),
+        ("metabase/metabase", 'env { MB_DB_HOST = "db" }', ""),
+        ("acme/redis", "", ""),
+        ("grafana", "", ""),
+        ("caddy", "", ""),
+    ],
+)
+async def test_known_image_without_a_declared_volume_is_refused_if_it_would_lose_data(
+    harness: AdmissionHarness, name: str, extra: str, directory: str
+) -> None:
+    text = service_manifest("db", push_image(harness, name), extra)
+    if directory:
+        refusal = await expect_refusal(harness, text)
+        assert f"stores data in {directory}," in refusal
+        text = text.replace("port =", f"{find_volume_line(refusal)}\nport =")
+    assert not (await harness.admit(text)).view.obstacles
+
+
+async def test_client_and_running_service_of_a_known_image_are_not_refused(
+    harness: AdmissionHarness,
+) -> None:
+    image = push_image(harness, "redis")
+    client = service_manifest("tail", image, 'command = ["redis-cli", "monitor"]')
+    await harness.deploy(client.replace("port = 80", ""))
+    await harness.deploy(service_manifest(image=image), allow_unsafe=("web",))
+    await harness.deploy(service_manifest(image=push_image(harness, "valkey/valkey")))
+
+
+async def test_postgres_18_on_the_old_path_is_told_to_change_it_unless_pgdata_is_there(
+    harness: AdmissionHarness,
+) -> None:
+    image = push_image(harness, "postgres-18", "/var/lib/postgresql")
+    text = service_manifest("db", image, PG_DATA)
+    refusal = await expect_refusal(harness, text)
+    assert 'volume "' not in refusal
+    assert "disposable" not in refusal
+    await harness.admit(re.sub('path = ".*?"', re.search('path = ".*?"', refusal)[0], text))
+    pgdata = 'env { PGDATA = "/var/lib/postgresql/data/pgdata" }'
+    await harness.admit(service_manifest("db", image, PG_DATA + pgdata))

@@ -160,8 +160,9 @@ async def test_advice_for_a_conflict_restarts_the_service(tmp_path: Path) -> Non
     async with run_site(tmp_path, "/data") as site:
         write_files(site.directory, {"db.json": "live"})
         rescue = await site.leave({"data/db.json": "rescued"})
-        assert (await site.keep("web")).notes == [
-            f"{rescue}: added 0 files from /data to volume data",
+        summary, *advice = (await site.keep("web")).notes
+        assert summary.startswith(f"{rescue}: added 0 files from /data to volume data")
+        assert advice == [
             "  conflicts, not added: /data/db.json",
             "  to use these files, rename those in the volume, and run: "
             f"mill volume keep {rescue} data; mill restart web",
@@ -184,11 +185,17 @@ async def test_replicas_get_the_same_volume_names_as_the_status(tmp_path: Path) 
 
 async def test_user_chooses_among_the_databases_of_several_releases(tmp_path: Path) -> None:
     async with run_site(tmp_path, "/data") as site:
-        first = await site.leave({"app/a.db": "months"})
-        await site.leave({"app/a.db": "minutes"})
-        assert not (await site.keep("web")).added
-        await site.keep(first)
-        assert read_files(site.directory) == {"a.db": "months"}
+        months = "rows" * 50_000
+        await site.leave({"app/a.db": "first try"})
+        full = await site.leave({"app/a.db": months})
+        empty = await site.leave({"app/a.db": "minutes"})
+        outcome = await site.keep("web")
+        assert not outcome.added
+        offer = re.search(r"this one, of (\d+).*? keep (web\.\w+)", "\n".join(outcome.notes))
+        assert (int(offer[1]) > 190, offer[2]) == (True, full)
+        await site.keep(full)
+        assert read_files(site.directory) == {"a.db": months}
+        assert f"`mill volume delete {empty}`" in site.warnings
 
 
 @pytest.mark.parametrize(
