@@ -75,7 +75,6 @@ async def time_mill_backup(node: BackupTestNode, round_: int) -> float:
             folder="db.1",
             line="one",
             keep=7,
-            holders=("db-aaaaaa",),
         )
     )
     assert not result.error, result.error

@@ -37,12 +37,9 @@ from reconciler.edge.service_nat_controller import ServiceNatController
 from reconciler.errors import MillError
 from reconciler.executor.agent.alloc_supervisor import AllocSupervisor, lease_path_for
 from reconciler.executor.agent.backups.commands import BackupCommandRunner
+from reconciler.executor.agent.backups.containers import BackupContainerController
 from reconciler.executor.agent.backups.image_backups import ImageBackups
-from reconciler.executor.agent.backups.jobs import (
-    BackupContainerController,
-    BackupJobRunner,
-    VolumeRestorer,
-)
+from reconciler.executor.agent.backups.jobs import BackupJobRunner, VolumeRestorer
 from reconciler.executor.agent.container_runtime import NodeContainerRuntime, find_tmpfs_directory
 from reconciler.executor.agent.container_secrets import ContainerSecrets
 from reconciler.executor.agent.dependency_gate import (

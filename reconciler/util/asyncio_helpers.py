@@ -1,9 +1,11 @@
-"""asyncio helpers for waiting with a timeout, or for the first of several awaitables."""
+"""asyncio helpers for waiting with a timeout, for one of several results, or for a thread."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable
+import threading
+from collections.abc import Awaitable, Callable
+from concurrent.futures import Future
 
 
 async def completes_within(timeout_s: float, awaitable: Awaitable[object]) -> bool:
@@ -26,3 +28,22 @@ async def wait_for_first_completed(
     finally:
         for task in tasks:
             task.cancel()
+
+
+async def call_in_daemon_thread[T](call: Callable[[], T]) -> T:
+    """Run a blocking call that may never return. A cancellation leaves its thread behind.
+
+    The event loop's executor is not used: such calls could occupy all of its few threads, and
+    shutdown would wait for them.
+    """
+    future: Future[T] = Future()
+
+    def work() -> None:
+        if future.set_running_or_notify_cancel():
+            try:
+                future.set_result(call())
+            except BaseException as error:  # noqa: BLE001  # re-raised in the awaiting task
+                future.set_exception(error)
+
+    threading.Thread(target=work, name="blocking-call", daemon=True).start()
+    return await asyncio.wrap_future(future)

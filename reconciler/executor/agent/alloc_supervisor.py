@@ -45,6 +45,7 @@ from reconciler.executor.agent.start_request_store import (
     save_start_request,
     take_planned_shutdown_mark,
 )
+from reconciler.executor.agent.volume_pauses import VolumePauses
 from reconciler.executor.agent.wait_for_open_port import wait_for_open_port
 from reconciler.executor.rpc.messages import AgentReport, AllocReport, StartRequest
 from reconciler.fsm.stop_verdict import EXIT_KILLED
@@ -111,6 +112,7 @@ class AllocSupervisor:
         self._pause_counts: Counter[str] = Counter()
         """Incremented when an allocation is paused and when it is resumed, so odd means paused."""
         self.on_pause_change: Callable[[], None] = lambda: None
+        self.volume_pauses = VolumePauses()
 
     async def adopt_existing_containers(self, group: asyncio.TaskGroup) -> None:
         """Adopt the containers of a previous agent process. Call this once, before any request."""
@@ -357,6 +359,17 @@ class AllocSupervisor:
             self._pause_counts.update(paused)
             self.on_pause_change()
 
+    def list_volume_writers(self, folder: str) -> list[AllocRunner]:
+        """Return the containers that can write to a volume, also while they start or stop.
+
+        A container whose start request was lost may have any volume.
+        """
+        return [
+            actor
+            for _, actor in sorted(self._actors.items())
+            if actor.has_container and (folder in actor.writable_folders or actor.is_stray)
+        ]
+
     def list_paused_allocs(self) -> tuple[str, ...]:
         """Return the allocations that the agent has deliberately paused, sorted by ID."""
         return tuple(sorted(filter(self.is_paused, self._pause_counts)))
@@ -387,7 +400,7 @@ class AllocSupervisor:
         if request is None:
             # Without its start request, a container cannot be probed or restarted. Stop it; the
             # leader requests it again if it is still needed.
-            actor.request = None
+            actor.is_stray = True
         elif existing.running:
             actor.running_incarnation = request.restarts
             actor.started_at = self._now() - existing.age_s
@@ -430,6 +443,7 @@ class AllocSupervisor:
             self._pause_counts,
             self._make_room,
             self.start_permits,
+            self.volume_pauses,
             None if request is not None and request.once else self._sync_stop_mark,
             self._dependencies,
         )
@@ -515,11 +529,18 @@ class AllocRunner(msgspec.Struct):
     pause_counts: Counter[str]
     make_room: Callable[[], bool]
     permits: StartPermits
+    volume_pauses: VolumePauses
     sync_stop_mark: Callable[[str], Awaitable[None]] | None = None
     dependencies: DependencyGate | None = None
     local_restart_reason: str = ""
     is_restart_due: bool = False
     has_container: bool = False
+    is_starting: bool = False
+    """The runtime is creating the container."""
+    is_stray: bool = False
+    """The container was adopted without its start request."""
+    writable_folders: frozenset[str] = frozenset()
+    """The directories of the volumes that any of its containers has mounted for writing."""
     running_incarnation: int = -1
     ended_incarnation: int = -1
     volumes: tuple[str, ...] = ()
@@ -538,6 +559,16 @@ class AllocRunner(msgspec.Struct):
         """Keep the settings that a container's stop needs, after its request has been replaced."""
         self.stop_timeout_ms = request.stop_timeout_ms
         self.is_container_leased = request.leased
+        self.writable_folders |= _find_writable_folders(request)
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether the container is neither stopping nor waiting for its first health result."""
+        if self.request is None:
+            return False
+        return (
+            self.request.once or self.report.phase != "running" or self.report.healthy is not None
+        )
 
     @property
     def needs_lease(self) -> bool:
@@ -589,6 +620,9 @@ class AllocRunner(msgspec.Struct):
                     -1,
                 )
             if request is None:
+                # A frozen container could not use its time to stop.
+                if self.stop_timeout_ms and not await self._wait_for_thaw():
+                    continue
                 await self._stop(self.stop_timeout_ms / 1000)
                 if self.request is None:
                     return
@@ -629,6 +663,9 @@ class AllocRunner(msgspec.Struct):
             return
         if request.alone and not await self._wait_until_exclusive(request):
             return
+        self.writable_folders |= _find_writable_folders(request)
+        if not await self._wait_for_thaw():
+            return
         if request.leased and not await self._wait_unless_superseded(self.lease.wait_until_held()):
             return
         if request.needs_permit and not await self._wait_unless_superseded(
@@ -640,10 +677,23 @@ class AllocRunner(msgspec.Struct):
         if not has_slot:
             return
         try:
-            if is_permitted:  # otherwise the caller tries again
+            # Otherwise the caller tries again.
+            if is_permitted and not self.volume_pauses.is_any_paused(self.writable_folders):
+                self.is_starting = True
                 await self._start_now(request)
         finally:
+            self.is_starting = False
             self.start_slots.release()
+
+    async def _wait_for_thaw(self) -> bool:
+        """Wait while a backup has paused a volume of the container. Return False if another request
+        arrives first.
+        """
+        if not self.volume_pauses.is_any_paused(self.writable_folders):
+            return True
+        return await self._wait_unless_superseded(
+            self.volume_pauses.wait_for_thaw(self.writable_folders)
+        )
 
     async def _wait_for_dependencies(self, request: StartRequest) -> None:
         def report_wait(detail: str) -> None:
@@ -1002,6 +1052,10 @@ class AllocRunner(msgspec.Struct):
                 await asyncio.sleep(STOP_RETRY_DELAY_S)
         self.has_container = False
         return exit_status
+
+
+def _find_writable_folders(request: StartRequest) -> set[str]:
+    return {mount.folder for mount in request.mounts if not mount.read_only}
 
 
 def _with_responses(report: AllocReport, late: LateProbeTracker) -> AllocReport:

@@ -268,6 +268,12 @@ async def freeze_cgroups(cgroups: Iterable[str]) -> AsyncIterator[None]:
         await asyncio.shield(watchdog.wait())
 
 
+def is_cgroup_frozen(cgroup: str) -> bool:
+    """Return True if a cgroup exists and is completely frozen."""
+    freezer = _find_freezer(cgroup)
+    return freezer is not None and _is_frozen(freezer[0]) and freezer[0].exists()
+
+
 async def wait_until_thawed(cgroup: str, timeout_s: float) -> None:
     """Wait while a cgroup is frozen or freezing, but no longer than `timeout_s`."""
     if (freezer := _find_freezer(cgroup)) is None:

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.executor.agent.backup_node import BackupTestNode
+from tests.support.faulty_s3 import FaultyS3, serve_s3
 
 
 @pytest.fixture
@@ -25,6 +26,13 @@ def volume(node: BackupTestNode) -> Path:
     (directory := node.volumes / "db.1").mkdir()
     (directory / "page").write_text("saved")
     return directory
+
+
+@pytest.fixture
+def s3(node: BackupTestNode) -> Iterator[FaultyS3]:
+    with serve_s3(node.store) as server:
+        node.location, node.key = server.location, server.key
+        yield server
 
 
 @contextlib.contextmanager

@@ -48,12 +48,13 @@ class FakeVolumeContainers:
     after_pause: Callable[[], object] = lambda: None
 
     @contextlib.asynccontextmanager
-    async def pause(self, allocs: tuple[str, ...]) -> AsyncIterator[None]:
+    async def pause_volume(self, folder: str, _on_delay: object) -> AsyncIterator[tuple[str, ...]]:
+        allocs = (f"{folder.partition('.')[0]}-aaaaaa",)
         self.paused_allocs += allocs
         self.before_pause()
         self.is_paused = True
         try:
-            yield
+            yield allocs
         finally:
             self.is_paused = False
         self.after_pause()
@@ -150,7 +151,6 @@ class BackupTestNode:
                 keep=keep,
                 anew=anew,
                 command=("dump",) if dumps else (),
-                holders=("db-aaaaaa",),
                 known=known,
                 pause=pause,
                 pinned=pinned,

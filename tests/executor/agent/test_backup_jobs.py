@@ -129,7 +129,6 @@ async def test_slow_listener_receives_final_report(node: BackupTestNode) -> None
         folder="db.1",
         line="one",
         keep=7,
-        holders=("db-aaaaaa",),
     )
     slow = node.jobs.stream_reports(request)
     async with asyncio.timeout(JOB_TIMEOUT_S):

@@ -45,11 +45,9 @@ async def test_copy_is_kept_as_unpaused_if_the_short_pause_is_too_short(
     assert describe_tree(node.volumes / "db.back") == describe_tree(volume)
 
 
-@pytest.mark.parametrize(
-    ("file", "block"), [("PG_VERSION", 'backup { dump = "postgres" }'), ("state", "backup { }")]
-)
-async def test_database_is_never_copied_without_a_pause(
-    node: BackupTestNode, volume: Path, monkeypatch: pytest.MonkeyPatch, file: str, block: str
+@pytest.mark.parametrize(("file", "dump"), [("PG_VERSION", "postgres"), ("state", "other")])
+async def test_database_is_reported_instead_of_copied_without_a_pause(
+    node: BackupTestNode, volume: Path, monkeypatch: pytest.MonkeyPatch, file: str, dump: str
 ) -> None:
     monkeypatch.setattr(file_backups, "SHORT_PAUSE_S", 0)
     (volume / "app").mkdir()
@@ -57,7 +55,7 @@ async def test_database_is_never_copied_without_a_pause(
     database.execute("create table notes (text)")
     database.close()
     report = await node.back_up("night", **NIGHTLY)
-    assert (block in report.error, report.has_paused) == (True, True), report.error
+    assert (report.database, report.has_paused) == (dump, True), report.error
     manual = await node.back_up("manual")
     assert [item.id for item in manual.snapshots] == [manual.snapshot]
 

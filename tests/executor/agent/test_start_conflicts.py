@@ -1,4 +1,4 @@
-"""A container's start survives a full disk, and a backup that is due at the same moment."""
+"""A container's start survives a full disk."""
 
 from __future__ import annotations
 
@@ -10,11 +10,10 @@ from pathlib import Path
 import pytest
 
 from reconciler.executor.agent.alloc_supervisor import AllocSupervisor
-from reconciler.executor.agent.backups.jobs import BackupContainerController
 from reconciler.executor.agent.container_runtime_interface import ContainerStartError
 from reconciler.executor.containerd.client import format_start_error
 from reconciler.executor.rpc.messages import StartRequest
-from tests.executor.agent.running_supervisor import run_supervisor, start_request
+from tests.executor.agent.running_supervisor import start_request
 from tests.executor.world import MemoryRuntime
 from tests.support.wait import wait_until
 
@@ -45,11 +44,3 @@ async def test_start_on_a_full_disk_is_retried_while_there_is_a_reserve(
         for task in supervisor.asyncio_tasks():
             task.cancel()
     assert report.phase == phase
-
-
-async def test_backup_pauses_a_starting_container_only_once_it_runs(tmp_path: Path) -> None:
-    runtime = MemoryRuntime()
-    async with run_supervisor(runtime, tmp_path, [], []) as (supervisor, _):
-        supervisor.start(start_request("db-1"))
-        async with BackupContainerController(supervisor, None, "/no-such-cgroup").pause(("db-1",)):
-            assert "db-1" in runtime.running

@@ -6,30 +6,24 @@
 from __future__ import annotations
 
 import asyncio
+import ctypes
 import os
 import re
 import shutil
 import subprocess
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from reconciler.executor.agent.backups import file_backups, restic_activity, volume_mirror
+from reconciler.executor.leader.volumes.verification_results import is_inconclusive
 from reconciler.executor.rpc.messages import VolumeRestoreRequest
-from tests.executor.agent.backup_fixtures import describe_tree, node, volume
+from tests.executor.agent.backup_fixtures import describe_tree, node, s3, volume
 from tests.executor.agent.backup_node import JOB_TIMEOUT_S, BackupTestNode
 from tests.support import faulty_s3
-from tests.support.faulty_s3 import FaultyS3, serve_s3
+from tests.support.faulty_s3 import FaultyS3
 
-__all__ = ["node", "volume"]
-
-
-@pytest.fixture
-def s3(node: BackupTestNode) -> Iterator[FaultyS3]:
-    with serve_s3(node.store) as server:
-        node.location, node.key = server.location, server.key
-        yield server
+__all__ = ["node", "s3", "volume"]
 
 
 @pytest.mark.slow
@@ -162,3 +156,70 @@ async def test_optional_backup_gives_up_on_a_silent_store(
     s3.fault = (lambda *_: s3.may_answer.wait() and None) if is_silent_at_once else s3.stall_uploads
     report = await node.back_up("one", max_silence_s=3)
     assert "did not respond within 3 s" in report.error
+
+
+@pytest.mark.slow
+@pytest.mark.containers
+async def test_mount_that_hangs_fails_the_job_and_blocks_no_later_one(
+    node: BackupTestNode, volume: Path
+) -> None:
+    libc = ctypes.CDLL(None, use_errno=True)
+    server = os.open("/dev/fuse", os.O_RDWR)  # nothing answers its requests
+    try:
+        options = b"fd=%d,rootmode=40000,user_id=0,group_id=0" % server
+        assert libc.mount(b"dead", bytes(node.store), b"fuse", 0, options) == 0
+        try:
+            assert "did not respond" in (await node.back_up("one", max_silence_s=1)).error
+        finally:
+            libc.umount2(bytes(node.store), 2)  # MNT_DETACH
+        assert (await node.back_up("two")).error == ""
+    finally:
+        os.close(server)
+
+
+@pytest.mark.slow
+async def test_backup_that_cannot_be_deleted_stays_listed_and_readable(
+    node: BackupTestNode, s3: FaultyS3, volume: Path
+) -> None:
+    old = await node.back_up("one")
+    (volume / "page").write_text("later")
+    s3.fault = lambda method, key: (
+        faulty_s3.ACCESS_DENIED if method == "DELETE" and "/snapshots/" in key else None
+    )
+    new = await node.back_up("two", keep=1)
+    assert [item.id for item in new.snapshots] == [old.snapshot, new.snapshot]
+    assert (await node.restore("three", old.snapshot)).error == ""
+
+
+@pytest.mark.slow
+async def test_failed_nights_leave_nothing_in_the_store(
+    node: BackupTestNode, volume: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(file_backups, "SMALL_VOLUME_FILES", 0)
+    good = await node.back_up("sunday")
+    monkeypatch.setattr(file_backups, "MAX_PAUSE_S", 0)
+    (volume / "large").write_bytes(os.urandom(2 << 20))
+    assert "would have paused" in (await node.back_up("monday")).error
+    node.containers.output_chunks = (os.urandom(24 << 20),)  # more than one of restic's packs
+    node.containers.fails = True
+    assert "it is broken" in (await node.back_up("tuesday", dumps=True)).error
+    packs = (node.store / "volumes/db/data").glob("*/*")
+    assert sum(pack.stat().st_size for pack in packs) < 1 << 20
+    assert (await node.restore("back")).snapshot == good.snapshot
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("dumps", [False, True])
+async def test_read_back_stops_at_its_limit_and_finds_damage(
+    node: BackupTestNode, volume: Path, dumps: bool
+) -> None:
+    node.containers.output_chunks = (os.urandom(3 << 20),)
+    (volume / "large").write_bytes(node.containers.output_chunks[0])
+    await node.back_up("one", dumps=dumps)
+    for limit in (1, 1 << 30):
+        assert (await node.restore(f"r{limit}", verify=True, read_back_bytes=limit)).error == ""
+    pack = max((node.store / "volumes/db/data").glob("*/*"), key=lambda path: path.stat().st_size)
+    pack.write_bytes(bytes(100) + pack.read_bytes()[100:])
+    report = await node.restore("damaged", verify=True, read_back_bytes=1 << 30)
+    assert report.error
+    assert not is_inconclusive(report), report.error

@@ -8,7 +8,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from reconciler.executor.agent.backups import lineage, writers
-from reconciler.executor.agent.backups.restic import ResticSnapshot, snapshot_lineage_tag
+from reconciler.executor.agent.backups.restic import (
+    COMPLETE_TAG,
+    FIRST_PASS_TAG,
+    ResticSnapshot,
+    snapshot_lineage_tag,
+)
 from reconciler.executor.rpc.messages import VolumeBackupRequest
 
 
@@ -16,6 +21,26 @@ def find_own_surplus(request: VolumeBackupRequest, history: Sequence[ResticSnaps
     """Return the IDs of this writer's snapshots that the volume's retention no longer covers."""
     own = [item for item in history if writers.get_writer(item) == frozenset(request.writer)]
     return _find_surplus(request, own)
+
+
+def find_failed_first_passes(
+    request: VolumeBackupRequest, history: Sequence[ResticSnapshot]
+) -> list[str]:
+    """Return the IDs of the first passes since the last backup.
+
+    The newest stays while there is no backup, because a first upload may have taken days.
+    """
+    failed: list[str] = []
+    has_backup = False
+    for item in history:
+        is_own = writers.get_writer(item) == frozenset(request.writer)
+        if is_own and snapshot_lineage_tag(request.line) in item.tags:
+            if COMPLETE_TAG in item.tags:
+                failed.clear()
+                has_backup = True
+            elif FIRST_PASS_TAG in item.tags:
+                failed.append(item.id)
+    return failed if has_backup else failed[:-1]
 
 
 def find_outdated_inheritance(
@@ -47,6 +72,7 @@ def _find_surplus(request: VolumeBackupRequest, snapshots: Sequence[ResticSnapsh
         request.keep,
         request.spared,
         keep_daily=request.keep_daily,
+        keep_weekly=request.keep_weekly,
         pinned=request.pinned,
         has_schedule=request.has_schedule,
     )

@@ -9,6 +9,7 @@ import shutil
 import stat
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager
+from datetime import UTC, datetime
 from itertools import accumulate
 from pathlib import Path
 from typing import NamedTuple
@@ -17,8 +18,15 @@ import msgspec
 
 from reconciler.errors import Unprocessable, printable
 from reconciler.executor.agent.backups import restic
+from reconciler.executor.agent.backups.containers import PauseInterruptedError
 from reconciler.executor.agent.backups.loader import STAGING_DIR
-from reconciler.executor.agent.backups.volume_mirror import VolumeMirror, find_unreadable_file
+from reconciler.executor.agent.backups.volume_mirror import (
+    VolumeMirror,
+    find_unreadable_file,
+    read_file_clock_ns,
+    renew_change_times,
+)
+from reconciler.executor.agent.volumes import sync_filesystem
 from reconciler.executor.containerd.database_formats import (
     identify_database_directory,
     is_database_file,
@@ -36,17 +44,19 @@ SMALL_VOLUME_BYTES, SMALL_VOLUME_FILES = 32 << 20, 2_000
 """A directory within these limits is copied in a fraction of a second, so it needs no first pass.
 """
 _DUMPS = {"PostgreSQL": "postgres", "MariaDB": "mariadb", "MySQL": "mysql", "MongoDB": "mongodb"}
-_LONG_PAUSE = f"backup {{ }}, which allows a pause of {MAX_PAUSE_S:.0f} s"
 
 
 class PauseTooLongError(Unprocessable):
     """A copy of files did not finish within the limit of its pause."""
 
     problem_type = "pause-too-long"
+    database = ""
+    """The `dump` of the database in the volume, "other" if it has none, or "" if unknown."""
 
 
 class FileBackup(msgspec.Struct, kw_only=True):
-    """One backup of `directory`, whose containers `holders` are frozen inside `pause`.
+    """One backup of `directory`, to which nothing writes inside `pause`; see
+    `BackupContainerController.pause_volume`.
 
     Without `pause`, the files are read while they are in use. So they are if `has_short_pause` is
     set and that pause is too short, unless they include a database.
@@ -56,10 +66,11 @@ class FileBackup(msgspec.Struct, kw_only=True):
     directory: Path
     tags: tuple[str, ...]
     first_pass_tags: tuple[str, ...]
-    holders: tuple[str, ...]
-    pause: Callable[[tuple[str, ...]], AbstractAsyncContextManager[None]] | None
+    pause: Callable[[Callable[[], None]], AbstractAsyncContextManager[tuple[str, ...]]] | None
     on_progress: Callable[[str], None]
     has_short_pause: bool = False
+    has_paused: bool = False
+    """Whether a container has had to wait."""
     _first_pass: str = ""
     _paused_s: float = 0.0
 
@@ -70,51 +81,70 @@ class FileBackup(msgspec.Struct, kw_only=True):
                 f"volume data is not on this node: directory {self.directory} not found",
                 hint="find the volume's node with: mill volume show NAME",
             )
-        if not self.holders or find_file_system(self.directory).is_read_only:
+        if find_file_system(self.directory).is_read_only:
             self.on_progress("copying")
             return await self._upload(await self._tag_with_size(self.directory))
         if self.pause is None:
             return await self._upload_without_pause()
         try:
+            with contextlib.suppress(PauseInterruptedError):  # the second attempt may raise it
+                return await self._upload_with_pause()
             return await self._upload_with_pause()
         except PauseTooLongError:
             if not self.has_short_pause:
                 raise
         if database := await asyncio.to_thread(_find_database, self.directory):
-            raise PauseTooLongError(
+            error = PauseTooLongError(
                 f"a pause of 5 s is too short to copy the database at {database.path} in the "
-                "volume, and a copy without a pause may be damaged",
-                hint=f"add this to the volume block: {database.block}",
+                "volume, and a copy without a pause may be damaged"
             )
+            error.database = database.dump
+            raise error
         return await self._upload_without_pause()
 
     async def _upload_with_pause(self) -> restic.ResticSummary:
+        self._first_pass = ""
         is_small = await asyncio.to_thread(_is_small_directory, self.directory)
         try:
             return await self._upload_mirror(is_small=is_small)
         except OSError as error:
             obstacle = f"this node cannot make a local copy: {error.strerror}"
         if not (is_small or self._first_pass):
-            await self._upload(self.first_pass_tags, in_use=True)
+            await self._upload_in_use(self.first_pass_tags)
         tags = await self._tag_with_size(self.directory)
-        self.on_progress(f"copying ({self._names} paused, as {obstacle})")
         async with self._pause_within_limit(
-            lambda: f"the pause includes the upload, as {obstacle}; free or repair the node's disk"
+            lambda: f"the pause includes the upload, as {obstacle}; free or repair the node's disk",
+            f", as {obstacle}",
         ):
-            return await self._upload(tags)
-
-    @property
-    def _names(self) -> str:
-        return ", ".join(self.holders)
+            return await self._upload(tags, reads_all=is_small)
 
     async def _tag_with_size(self, directory: Path) -> tuple[str, ...]:
         size_bytes = await asyncio.to_thread(_sum_file_sizes, directory)
         return (*self.tags, f"{restic.SIZE_TAG_PREFIX}{size_bytes}")
 
-    async def _upload(self, tags: tuple[str, ...], *, in_use: bool = False) -> restic.ResticSummary:
+    async def _upload(
+        self, tags: tuple[str, ...], *, in_use: bool = False, reads_all: bool = False
+    ) -> restic.ResticSummary:
         return await restic.back_up_directory(
-            self.repository, self.directory.parent, self.directory.name, tags, in_use=in_use
+            self.repository,
+            self.directory.parent,
+            self.directory.name,
+            tags,
+            in_use=in_use,
+            reads_all=reads_all,
         )
+
+    async def _upload_in_use(self, tags: tuple[str, ...]) -> restic.ResticSummary:
+        """Upload the files, so that each write during or after the upload changes their times.
+
+        A write through a memory map does that only if its page has been written to disk.
+        """
+        self.on_progress("copying while the volume is in use")
+        since_ns = read_file_clock_ns()
+        await sync_filesystem(self.directory)
+        summary = await self._upload(tags, in_use=True)
+        await asyncio.to_thread(renew_change_times, self.directory, since_ns)
+        return summary
 
     async def _list_stored_files(self, snapshot: str) -> set[str]:
         files = await restic.list_files(self.repository, snapshot)
@@ -122,9 +152,8 @@ class FileBackup(msgspec.Struct, kw_only=True):
 
     async def _upload_without_pause(self) -> restic.ResticSummary:
         """Upload files that may vanish meanwhile. restic reports those like unreadable ones."""
-        self.on_progress("copying while the volume is in use")
         tags = await self._tag_with_size(self.directory)
-        summary = await self._upload((*tags, restic.UNPAUSED_TAG), in_use=True)
+        summary = await self._upload_in_use((*tags, restic.UNPAUSED_TAG))
         if summary.is_incomplete:
             stored = await self._list_stored_files(summary.snapshot_id)
             if error := await asyncio.to_thread(find_unreadable_file, self.directory, stored):
@@ -145,8 +174,8 @@ class FileBackup(msgspec.Struct, kw_only=True):
             mirror_dir.mkdir(mode=0o700)
             if not is_small:
                 await self._run_first_pass(mirror)
-            self.on_progress(f"copying ({self._names} paused)")
             async with self._pause_within_limit(lambda: _explain_long_pause(mirror)):
+                taken_at = datetime.now(UTC)
                 await asyncio.to_thread(mirror.copy_changes)
             await asyncio.to_thread(mirror.finish_directories)
             self.on_progress("uploading")
@@ -156,35 +185,55 @@ class FileBackup(msgspec.Struct, kw_only=True):
                 self.directory.name,
                 await self._tag_with_size(mirror_dir),
                 reuse=restic.ParentSnapshot(self._first_pass, mirror.placeholder_count),
+                taken_at=taken_at,
             )
         finally:
             mirror.cancelled.set()
             await asyncio.to_thread(shutil.rmtree, mirror_dir, ignore_errors=True)
 
     async def _run_first_pass(self, mirror: VolumeMirror) -> None:
-        self.on_progress("copying while the volume is in use")
         await asyncio.to_thread(mirror.add_placeholders)
-        summary = await self._upload(self.first_pass_tags, in_use=True)
+        summary = await self._upload_in_use(self.first_pass_tags)
         self._first_pass = summary.snapshot_id
         if summary.is_incomplete:
             mirror.keep_placeholders_in(await self._list_stored_files(summary.snapshot_id))
 
     @contextlib.asynccontextmanager
-    async def _pause_within_limit(self, explain: Callable[[], str]) -> AsyncIterator[None]:
+    async def _pause_within_limit(
+        self, explain: Callable[[], str], remark: str = ""
+    ) -> AsyncIterator[None]:
+        """Pause the volume. The limit counts from the moment at which a container has to wait."""
         assert self.pause is not None, "a backup without a pause has returned earlier"
         limit_s = SHORT_PAUSE_S - self._paused_s if self.has_short_pause else MAX_PAUSE_S
         clock = asyncio.get_running_loop().time
+        delays: list[float] = []
+        timeout = asyncio.timeout(None)
+        is_copying = False
+        names = ""
+
+        def note_delay() -> None:
+            self.has_paused = True
+            delays.append(clock())
+            if is_copying and timeout.when() is None:
+                timeout.reschedule(delays[0] + limit_s)
+
         try:
-            async with self.pause(self.holders), asyncio.timeout(limit_s):
-                started_at = clock()
+            async with self.pause(note_delay) as frozen, timeout:
+                is_copying = True
+                if frozen or delays:
+                    note_delay()
+                    await asyncio.sleep(0)  # a limit that is used up allows no copy
+                names = ", ".join(frozen)
+                self.on_progress(f"copying ({names} paused{remark})" if names else "copying")
                 try:
                     yield
                 finally:
-                    self._paused_s += clock() - started_at
+                    is_copying = False
+                    self._paused_s += clock() - delays[0] if delays else 0
         except TimeoutError:
             raise PauseTooLongError(
-                f"the backup was stopped, because it would have paused {self._names} for over "
-                f"{MAX_PAUSE_S:.0f} s",
+                f"the backup was stopped, because it would have paused {names or 'a container'} "
+                f"for over {MAX_PAUSE_S:.0f} s",
                 hint=explain(),
             ) from None
 
@@ -199,22 +248,20 @@ def _explain_long_pause(mirror: VolumeMirror) -> str:
 
 
 class _Database(NamedTuple):
-    """A database's path in its volume, and the `backup` block that copes with it."""
+    """A database's path in its volume, and its `dump`."""
 
     path: str
-    block: str
+    dump: str = "other"
 
 
 def _find_database(directory: Path) -> _Database | None:
     for parent, directories, files in os.walk(directory):
         path = Path("/", os.path.relpath(parent, directory))
         if kind := identify_database_directory([*directories, *files]):
-            dump = _DUMPS.get(kind)
-            block = f'backup {{ dump = "{dump}" }}' if dump else _LONG_PAUSE
-            return _Database(printable(str(path)), block)
+            return _Database(printable(str(path)), _DUMPS.get(kind, "other"))
         for name in files:
             if is_database_file(f"{parent}/{name}"):
-                return _Database(printable(str(path / name)), _LONG_PAUSE)
+                return _Database(printable(str(path / name)))
     return None
 
 

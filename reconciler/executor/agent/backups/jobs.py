@@ -14,8 +14,8 @@ import secrets
 import shutil
 import threading
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
+from contextlib import AbstractContextManager, nullcontext
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
@@ -26,7 +26,6 @@ import structlog
 from msgspec.structs import replace
 
 from reconciler.errors import MillError, Unprocessable, printable
-from reconciler.executor.agent.alloc_supervisor import AllocSupervisor
 from reconciler.executor.agent.backups import expiry, restic, writers
 from reconciler.executor.agent.backups import lineage as backup_lineage
 from reconciler.executor.agent.backups.cluster_backups import (
@@ -35,13 +34,14 @@ from reconciler.executor.agent.backups.cluster_backups import (
     find_rival_clusters,
 )
 from reconciler.executor.agent.backups.commands import BackupCommandRunner, ChunkConsumer
+from reconciler.executor.agent.backups.containers import BackupContainerController
 from reconciler.executor.agent.backups.dump_origin import (
     DumpOrigin,
     build_origin_tags,
     read_dump_origin,
 )
 from reconciler.executor.agent.backups.dump_stream import report_omissions
-from reconciler.executor.agent.backups.file_backups import FileBackup
+from reconciler.executor.agent.backups.file_backups import FileBackup, PauseTooLongError
 from reconciler.executor.agent.backups.image_backups import ImageBackups
 from reconciler.executor.agent.backups.loader import (
     STAGING_DIR,
@@ -60,6 +60,7 @@ from reconciler.executor.agent.backups.restic import (
     snapshot_lineage_tag,
 )
 from reconciler.executor.agent.backups.restore_room import NoRoomForRestoreError, RestoreRoomGuard
+from reconciler.executor.agent.backups.store_directory import call_store, check_store_directory
 from reconciler.executor.agent.backups.store_room import back_up_within_room
 from reconciler.executor.agent.backups.temporary_instances import BackupCheckNotRunError
 from reconciler.executor.agent.container_runtime_interface import (
@@ -67,7 +68,6 @@ from reconciler.executor.agent.container_runtime_interface import (
     ContainerStartError,
 )
 from reconciler.executor.agent.volumes import measure_disk_usage, sync_filesystem
-from reconciler.executor.containerd.cgroups import freeze_cgroups
 from reconciler.executor.containerd.client import RuntimeUnavailableError, ShimDiedError
 from reconciler.executor.rpc.messages import (
     BackupJobReport,
@@ -105,6 +105,8 @@ class _BackupJob(msgspec.Struct):
     step: str = ""
     is_abandoned: bool = False
     has_paused: bool = False
+    method: str = ""
+    listed: tuple[str, ...] | None = None
     reports: list[BackupJobReport] = msgspec.field(default_factory=list)
     warnings: list[str] = msgspec.field(default_factory=list)
     updated: asyncio.Event = msgspec.field(default_factory=asyncio.Event)
@@ -116,7 +118,9 @@ class _BackupJob(msgspec.Struct):
         """Add a progress or result report of this backup job, for all current and
         future listeners.
         """
-        self.reports.append(replace(report, has_paused=self.has_paused))
+        self.reports.append(
+            replace(report, has_paused=self.has_paused, listed=self.listed if report.done else None)
+        )
         self.updated.set()
         self.updated = asyncio.Event()
 
@@ -170,7 +174,7 @@ class BackupJobRunner:
         self, request: BackupJobRequest | CancelBackupJobRequest
     ) -> AsyncGenerator[BackupJobReport]:
         """Yield all progress and result reports of a backup or restore job, starting the job if it
-        is new. If its store or key has changed, it starts again.
+        is new. If its store, key or method has changed, it starts again.
         """
         job = self._jobs.get(request.job)
         if isinstance(request, CancelBackupJobRequest):
@@ -183,13 +187,19 @@ class BackupJobRunner:
         is_implied = isinstance(request, VolumeBackupRequest) and (
             request.is_implied or request.only_if_first
         )
-        if job is None or job.is_abandoned or self._has_changed(job.place, request.place):
+        method = request.method if isinstance(request, VolumeBackupRequest) else ""
+        if (
+            job is None
+            or job.is_abandoned
+            or job.method != method
+            or self._has_changed(job.place, request.place)
+        ):
             # Any backup replaces an implied one, as it does in the replicated state.
             replaced = job or (
                 self._implied_backups.pop(request.place.name, None) if is_backup else None
             )
             previous = replaced.task if replaced else None
-            job = self._jobs[request.job] = _BackupJob(request.place)
+            job = self._jobs[request.job] = _BackupJob(request.place, method=method)
             job.task = asyncio.create_task(self._run_job(request, job, previous))
             if is_implied:
                 self._implied_backups[request.place.name] = job
@@ -247,8 +257,10 @@ class BackupJobRunner:
             if isinstance(
                 request, VolumeBackupRequest | ClusterBackupRequest | OpenBackupStoreRequest
             ):
-                is_remote = await asyncio.to_thread(restic.is_remote_store, request.place.store)
-                report = replace(report, is_remote=is_remote)
+                store = request.place.store
+                with contextlib.suppress(restic.StoreTimeoutError):  # the work itself is done
+                    is_remote = partial(restic.is_remote_store, store)
+                    report = replace(report, is_remote=await call_store(store, is_remote, math.inf))
             if job.warnings[MAX_JOB_WARNINGS:]:
                 job.warnings[MAX_JOB_WARNINGS:] = ["more warnings are in the node's log"]
             job.publish(replace(report, warnings=tuple(job.warnings)))
@@ -256,7 +268,10 @@ class BackupJobRunner:
             log.warning("job_failed", job=request.job, reason=str(error))
             job.publish(
                 BackupJobReport(
-                    done=True, error=_format_error(error), problem_type=error.problem_type
+                    done=True,
+                    error=_format_error(error),
+                    problem_type=error.problem_type,
+                    database=error.database if isinstance(error, PauseTooLongError) else "",
                 )
             )
         except TimeoutError:
@@ -314,21 +329,12 @@ class BackupJobRunner:
     async def _open_repository(
         self, config: ResticRepositoryConfig, max_silence_s: float = math.inf
     ) -> restic.ResticRepository:
-        """Return the repository with its credentials decrypted.
-
-        Raises BackupStoreError if a local store is missing or is not the configured one. Its disk
-        is then probably not mounted, and backups would be written to the node's own disk.
+        """Return the repository with its credentials decrypted. Raises BackupStoreError if a local
+        store is not usable.
         """
         store = config.store
-        if store.startswith("/"):  # A network mount may hang, which must not stop the agent.
-            try:
-                async with asyncio.timeout(None if math.isinf(max_silence_s) else max_silence_s):
-                    await asyncio.to_thread(_check_store_directory, config)
-            except TimeoutError:
-                raise restic.StoreTimeoutError(
-                    f"backup store {store} did not respond within {max_silence_s:.0f} s",
-                    hint="check its mount on this node",
-                ) from None
+        if store.startswith("/"):
+            await check_store_directory(config, max_silence_s)
         password = decrypt_secret_value(self._key, config.password.name, config.password)
         return restic.ResticRepository(
             store,
@@ -346,6 +352,7 @@ class BackupJobRunner:
         self, request: VolumeBackupRequest, repository: restic.ResticRepository, job: _BackupJob
     ) -> BackupJobReport:
         snapshots = await self._list_snapshots_or_init(repository, must_exist=request.known)
+        job.listed = _list_ids(snapshots)
         history = await self._select_history(request, snapshots)
         snapshot_id = next(
             (snapshot.short_id for snapshot in history if request.job in snapshot.tags), ""
@@ -377,17 +384,25 @@ class BackupJobRunner:
             started_at = datetime.now(UTC)  # restic dates a snapshot by its start, too
             store = self._store_dump if request.command else self._store_files
             back_up = partial(store, request, repository, tags, job)
-            if (request.is_implied or request.max_silence_s) and repository.location.startswith(
-                "/"
-            ):
+            is_gentle = request.is_implied or request.max_silence_s
+            if is_gentle and repository.location.startswith("/"):
                 min_bytes = 0 if snapshots else await self._estimate_first_backup_bytes(request)
-                summary = await back_up_within_room(repository, back_up, min_bytes)
-            else:
+                back_up = partial(back_up_within_room, repository, back_up, min_bytes)
+            try:
                 summary = await back_up()
+            except MillError as error:
+                # A deploy must not wait for the cleanup, and the next method reuses the upload.
+                goes_on = isinstance(error, PauseTooLongError) and request.has_fallback
+                is_hung = isinstance(error, restic.StoreTimeoutError)
+                if not (goes_on or is_hung or request.is_for_upgrade):
+                    job.report_progress("removing the failed upload")
+                    await self._remove_failed_upload(request, repository)
+                raise
             tags += (restic.UNPAUSED_TAG,) if summary.is_unpaused else ()
             snapshot_id = summary.snapshot_id
             sizes[snapshot_id] = summary.total_bytes_processed
-            snapshots.append(restic.ResticSnapshot(snapshot_id, snapshot_id, started_at, tags))
+            taken_at = summary.taken_at or started_at
+            snapshots.append(restic.ResticSnapshot(snapshot_id, snapshot_id, taken_at, tags))
             history.append(snapshots[-1])
         build_records = partial(
             backup_lineage.build_volume_backup_records,
@@ -493,20 +508,32 @@ class BackupJobRunner:
         tags: tuple[str, ...],
         job: _BackupJob,
     ) -> restic.ResticSummary:
-        def pause(holders: tuple[str, ...]) -> AbstractAsyncContextManager[None]:
-            job.has_paused = True
-            return self._containers.pause(holders)
-
-        return await FileBackup(
+        backup = FileBackup(
             repository=repository,
             directory=self._volumes_dir / request.folder,
             tags=tags,
             first_pass_tags=(FIRST_PASS_TAG, *_lineage_tags(request)),
-            holders=request.holders,
-            pause=pause if request.pause else None,
+            pause=partial(self._containers.pause_volume, request.folder) if request.pause else None,
             has_short_pause=request.has_short_pause,
             on_progress=job.report_progress,
-        ).run()
+        )
+        try:
+            return await backup.run()
+        finally:
+            job.has_paused = backup.has_paused
+
+    async def _remove_failed_upload(
+        self, request: VolumeBackupRequest, repository: restic.ResticRepository
+    ) -> None:
+        """Delete what failed backups have uploaded, so that failing nights do not add up."""
+        try:
+            history = await self._select_history(request, await restic.list_snapshots(repository))
+            if ids := expiry.find_failed_first_passes(request, history):
+                await restic.delete_snapshots(repository, ids)
+            elif request.command or filter_complete_snapshots(history):
+                await restic.remove_unused_data(repository)
+        except restic.BackupStoreError as error:
+            log.warning("not_forgotten", count=0, reason=error.what)
 
     async def _prune_snapshots(
         self,
@@ -537,6 +564,7 @@ class BackupJobRunner:
                     replace(request.place, name="cluster", read_only=True)
                 )
                 await restic.ensure_repository(cluster, create=False)
+            job.listed = ()
             message = _format_error(error)
             if request.verify:
                 command = _format_backup_command(request.place)
@@ -545,6 +573,7 @@ class BackupJobRunner:
                     f"otherwise, {error.hint}"
                 )
             return BackupJobReport(done=True, error=message, no_backup=True)
+        job.listed = _list_ids(snapshots)
         history = await self._select_history(request, snapshots)
         snapshot = (
             select_snapshot(snapshots, request.snapshot)
@@ -574,6 +603,9 @@ class BackupJobRunner:
             f"restoring {snapshot.short_id} from {snapshot.time:%Y-%m-%d %H:%M} UTC"
         )
         try:
+            if request.read_back_bytes:
+                await restic.read_back(repository, snapshot.id, request.read_back_bytes)
+                return BackupJobReport(done=True, snapshot=snapshot.short_id)
             origin = read_dump_origin(request, snapshot, self._key, repository.password)
             kept_secrets = await self._restorer.restore(
                 request, repository, snapshot, job.report_progress, origin
@@ -628,19 +660,6 @@ def _is_conclusive(error: MillError, request: VolumeRestoreRequest) -> bool | No
             return True
 
 
-def _check_store_directory(config: ResticRepositoryConfig) -> None:
-    if not Path(config.store).is_dir():
-        raise restic.StoreDirectoryMissingError(
-            f"backup directory {config.store} not found on this node",
-            hint="check that its disk is mounted on every node",
-        )
-    if config.marked and not Path(config.store, "cluster/config").exists():
-        raise restic.BackupStoreError(
-            f"{config.store} on this node is not the configured backup store",
-            hint="check that its disk is mounted; all nodes must share the same directory",
-        )
-
-
 async def _open_store(repository: restic.ResticRepository, *, create: bool) -> BackupJobReport:
     """Open or create a store. One that cannot be written is still good for restores."""
     try:
@@ -663,6 +682,10 @@ async def _open_store(repository: restic.ResticRepository, *, create: bool) -> B
             done=True, has_existed=True, write_error="" if is_busy else error.what
         )
     return BackupJobReport(done=True, has_existed=has_existed)
+
+
+def _list_ids(snapshots: list[restic.ResticSnapshot]) -> tuple[str, ...]:
+    return tuple(item.short_id for item in filter_complete_snapshots(snapshots))
 
 
 def _lineage_tags(request: VolumeBackupRequest) -> tuple[str, ...]:
@@ -735,46 +758,6 @@ def _describe_missing_backup(
 
 def _format_error(error: MillError) -> str:
     return f"{error.what}; {error.hint}" if error.hint else error.what
-
-
-START_WAIT_S = 60.0
-START_POLL_INTERVAL_S = 0.1
-
-
-class BackupContainerController:
-    """Pauses containers and runs commands in them for backups.
-
-    `cgroup_prefix` is the start of their cgroup paths, such as `/mill-ab12cd34`.
-    """
-
-    def __init__(
-        self, supervisor: AllocSupervisor, commands: BackupCommandRunner, cgroup_prefix: str
-    ) -> None:
-        self._supervisor = supervisor
-        self._commands = commands
-        self._cgroup_prefix = cgroup_prefix
-
-    @contextlib.asynccontextmanager
-    async def pause(self, allocs: tuple[str, ...]) -> AsyncIterator[None]:
-        """Freeze the containers and ignore their probes for the duration of the block.
-
-        A container that is starting is waited for, because freezing it would fail its start. After
-        an outage, the overdue backup and the start coincide.
-        """
-        with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(START_WAIT_S):
-                while any(  # noqa: ASYNC110  # The supervisor reports only to the leader.
-                    report.alloc in allocs and report.phase == "starting"
-                    for report in self._supervisor.list_alloc_reports()
-                ):
-                    await asyncio.sleep(START_POLL_INTERVAL_S)
-        with self._supervisor.mark_paused(allocs):
-            async with freeze_cgroups(f"{self._cgroup_prefix}/{alloc}" for alloc in allocs):
-                yield
-
-    def stream_output(self, alloc: str, command: tuple[str, ...]) -> AsyncGenerator[bytes]:
-        """Run a command in a container and stream its standard output."""
-        return self._commands.stream_output(alloc, command)
 
 
 # -- restoring: into a staging directory, which is renamed once it is complete ---------------------

@@ -161,6 +161,7 @@ def find_expired_snapshots(
     spared: str = "",
     *,
     keep_daily: int = 0,
+    keep_weekly: int = 0,
     pinned: Collection[str] = (),
     has_schedule: bool = False,
 ) -> set[str]:
@@ -179,11 +180,15 @@ def find_expired_snapshots(
         and (tag in snapshot.tags or (not get_snapshot_lineage(snapshot) and own == complete))
     ]
     records = to_snapshot_records(own)
-    surplus = find_surplus_backups(records, keep, keep_daily, pinned, has_schedule=has_schedule)
+    surplus = find_surplus_backups(
+        records, keep, keep_daily, pinned, keep_weekly=keep_weekly, has_schedule=has_schedule
+    )
     surplus.discard(spared)
     expired = [snapshot for snapshot in own if snapshot.short_id in surplus]
     # Pruning takes as long as a small backup, so first passes wait until a prune is due anyway.
-    if not expired and len(first_passes) <= MAX_FIRST_PASS_SNAPSHOTS:
+    # That of a failed attempt does not, because it may hold data that no backup shares.
+    follows_failure = any(item in first_passes for item in snapshots[-2:-1])
+    if not (expired or follows_failure) and len(first_passes) <= MAX_FIRST_PASS_SNAPSHOTS:
         return set()
     return {snapshot.id for snapshot in (*expired, *first_passes)}
 

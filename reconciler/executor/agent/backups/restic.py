@@ -30,6 +30,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import msgspec
+import structlog
 
 from reconciler.errors import MillError, printable
 from reconciler.executor.agent.backups import restic_activity
@@ -37,13 +38,18 @@ from reconciler.executor.agent.backups.restic_activity import ResticActivity, fi
 from reconciler.executor.storage.mount_table import MOUNTINFO_PATH, find_file_system
 from reconciler.fsm.apply_clock import CLOCK_TOLERANCE_MS
 from reconciler.fsm.state_records import BackupSnapshot
+from reconciler.util.asyncio_helpers import completes_within
 from reconciler.util.disposable_processes import start_disposable_process
 from reconciler.util.linux_syscalls import memfd_create
+
+log = structlog.get_logger()
 
 OPEN_TIMEOUT_S = 60.0
 """The timeout for opening a store while a user waits. restic itself would retry for 15 minutes."""
 COMMAND_TIMEOUT_S = 24 * 3600.0
 """The timeout for one transfer, which allows for a terabyte at 12 MB/s."""
+KILL_TIMEOUT_S = 5.0
+"""How long a killed restic is waited for. On a mount that hangs, it may never exit."""
 CHUNK_BYTES = 1 << 20
 ORDER_TAG_PREFIX = "order="
 SIZE_TAG_PREFIX = "bytes="
@@ -53,6 +59,7 @@ _DUMP_PATH = "/dump"
 MAX_STDERR_LINE_CHARS = 600
 _TAIL_LINES = 6
 _DISK_FULL_MESSAGE = "no space left on device"
+_NOT_REMOVED_MESSAGE = "unable to remove"
 _NO_BUCKET_MESSAGE = "bucket does not exist"
 _STORE_FULL_RE = re.compile(
     rf"(?i){_DISK_FULL_MESSAGE}|quota|storage cap|insufficient storage|minimum free (disk|drive)"
@@ -205,6 +212,7 @@ class ResticSummary(msgspec.Struct, frozen=True):
     message_type: str = ""
     is_incomplete: bool = False
     is_unpaused: bool = False
+    taken_at: datetime | None = None
 
 
 class ParentSnapshot(NamedTuple):
@@ -249,18 +257,25 @@ async def back_up_directory(
     tags: tuple[str, ...],
     *,
     in_use: bool = False,
+    reads_all: bool = False,
     reuse: ParentSnapshot | None = None,
+    taken_at: datetime | None = None,
 ) -> ResticSummary:
     """Back up the directory `name` in `parent`, with owners, modes and attributes.
 
-    Files that vanish or change meanwhile are skipped if `in_use`, and are an error otherwise.
+    Files that vanish or change meanwhile are skipped if `in_use`, and are an error otherwise. The
+    snapshot is dated `taken_at`, or else now. With `reads_all`, unchanged times prove nothing.
     """
+    taken_at = taken_at or datetime.now(UTC)
     options = ("--parent", reuse.id, "--ignore-inode") if reuse and reuse.id else ()
-    args = ("backup", "--json", "--host", "mill", *options, *_tag_args(tags), name)
+    args: tuple[str, ...] = ("backup", "--json", "--host", "mill", *options, *_time_args(taken_at))
+    args += (*(("--force",) if reads_all else ()), *_tag_args(tags), name)
     code, stdout, stderr_lines = await _run_restic(repository, args, cwd=parent)
     if code not in (0, _EXIT_INCOMPLETE):
         raise _classify_error(repository, stderr_lines)
-    summary = msgspec.structs.replace(_parse_summary(stdout), is_incomplete=bool(code))
+    summary = msgspec.structs.replace(
+        _parse_summary(stdout), is_incomplete=bool(code), taken_at=taken_at
+    )
     lacks_content = reuse is not None and summary.files_unmodified < reuse.file_count
     if lacks_content or (code and not in_use):
         # restic keeps the partial snapshot, which would count as the newest.
@@ -338,7 +353,7 @@ async def back_up_stream(
         "--stdin",
         "--stdin-filename",
         _DUMP_PATH[1:],
-        *(("--time", f"{started_at.astimezone(UTC):%Y-%m-%d %H:%M:%S.%f}") if started_at else ()),
+        *(_time_args(started_at) if started_at else ()),
         *_tag_args(tags),
     )
     code, stdout, stderr_lines = await _run_restic(repository, args, source=source)
@@ -423,11 +438,22 @@ async def remove_stale_locks(repository: ResticRepository) -> None:
 
 
 async def delete_snapshots(repository: ResticRepository, ids: list[str]) -> None:
-    """Delete snapshots and prune the data that only they used."""
+    """Delete snapshots and prune the data that only they used.
+
+    These are two runs, because `forget --prune` of restic 0.18 also prunes the data of a snapshot
+    that it could not delete.
+    """
     if ids and repository.keeps_all:
         raise BackupStoreError("pruning is postponed, because a restore may need these backups")
     if ids:
-        await _run_checked(repository, "forget", "--prune", *ids)
+        warnings: list[str] = []
+        await _run_checked(repository, "forget", *ids, warnings=warnings)
+        if any(_NOT_REMOVED_MESSAGE in line for line in warnings):
+            raise _classify_error(repository, warnings)
+        try:
+            await _run_checked(repository, "prune")
+        except BackupStoreError as error:  # the snapshots are gone, and the next prune goes on
+            log.warning("not_forgotten", count=0, reason=error.what)
 
 
 async def remove_unused_data(repository: ResticRepository) -> None:
@@ -453,6 +479,25 @@ async def restore_stream(
     """Pass the content of a stream snapshot, which may be `latest`, to `consume` in chunks."""
     repository = replace(repository, read_only=True)
     await _run_checked(repository, "dump", snapshot, _DUMP_PATH, consume=consume)
+
+
+class _EnoughReadError(Exception):
+    """A read-back has reached its limit."""
+
+
+async def read_back(repository: ResticRepository, snapshot: str, max_bytes: int) -> None:
+    """Read up to `max_bytes` of a snapshot, which needs no disk. restic checks all hashes."""
+    remaining_bytes = max_bytes
+
+    async def discard(chunk: bytes) -> None:
+        nonlocal remaining_bytes
+        remaining_bytes -= len(chunk)
+        if remaining_bytes <= 0:
+            raise _EnoughReadError
+
+    repository = replace(repository, read_only=True)
+    with contextlib.suppress(_EnoughReadError):
+        await _run_checked(repository, "dump", snapshot, "/", consume=discard)
 
 
 async def _run_checked(
@@ -538,7 +583,7 @@ async def _run_restic(
             stderr=subprocess.PIPE,
         )
         # An interrupted prune removes its lock, which would otherwise block the other nodes.
-        stop = partial(_interrupt if args[0] == "forget" else _kill, process)
+        stop = partial(_interrupt if args[0] in ("forget", "prune") else _kill, process)
         watcher = asyncio.create_task(
             activity.watch_until_stalled(
                 process.pid, repository.on_status, repository.max_silence_s
@@ -546,18 +591,17 @@ async def _run_restic(
         )
         reader = asyncio.create_task(_read_stdout(process.stdout, collect))
         try:
-            async with asyncio.timeout(timeout_s):
-                watcher.add_done_callback(lambda task: None if task.cancelled() else _kill(process))
+            async with asyncio.timeout(timeout_s) as timeout:
+                watcher.add_done_callback(partial(_expire_on_stall, timeout))
                 await asyncio.gather(
                     _write_stdin(process.stdin, source, activity),
                     reader,
                     _collect_stderr(process.stderr, stderr_lines, stop),
                 )
                 code = await process.wait()
-            if code and watcher.done():
-                stalled_s = min(restic_activity.STALL_TIMEOUT_S, repository.max_silence_s)
-                raise _describe_timeout(repository, stderr_lines, stalled_s)
         except TimeoutError:
+            if watcher.done():
+                timeout_s = min(restic_activity.STALL_TIMEOUT_S, repository.max_silence_s)
             raise _describe_timeout(repository, stderr_lines, timeout_s) from None
         finally:
             watcher.cancel()
@@ -566,14 +610,24 @@ async def _run_restic(
                 _kill(process)
                 # asyncio reports the exit only after the end of the output, which nobody reads now.
                 await asyncio.wait({reader})
-                if process.stdout is not None:
-                    await process.stdout.read()
-                await process.wait()
+                await completes_within(KILL_TIMEOUT_S, _wait_for_exit(process))
     if code == _EXIT_NOT_INSTALLED:
         raise BackupStoreError(
             "restic is not installed on this node", hint="install it with: apt-get install restic"
         )
     return code, bytes(stdout), stderr_lines
+
+
+def _expire_on_stall(timeout: asyncio.Timeout, watcher: asyncio.Task[None]) -> None:
+    if not watcher.cancelled():
+        with contextlib.suppress(RuntimeError):  # the command has just ended
+            timeout.reschedule(0)
+
+
+async def _wait_for_exit(process: asyncio.subprocess.Process) -> None:
+    if process.stdout is not None:
+        await process.stdout.read()
+    await process.wait()
 
 
 def _kill(process: asyncio.subprocess.Process) -> None:
@@ -757,6 +811,10 @@ def parse_sftp_location(location: str) -> tuple[str, str]:
         return rest.partition(":")[0], ""
     host, _, port = rest[2:].partition("/")[0].partition(":")
     return host, port
+
+
+def _time_args(taken_at: datetime) -> tuple[str, str]:
+    return "--time", f"{taken_at.astimezone(UTC):%Y-%m-%d %H:%M:%S.%f}"
 
 
 def _tag_args(tags: tuple[str, ...]) -> Iterator[str]:

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import os
 from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
 
 from reconciler.executor.agent.backups import restic
@@ -14,6 +15,7 @@ from reconciler.executor.agent.backups.restore_room import (
     describe_shortage,
     get_reserve_bytes,
 )
+from reconciler.executor.agent.backups.store_directory import call_store
 from reconciler.util.sizes import format_approximate_size
 
 _NO_ROOM = "the backup would fill the disk of the backup store"
@@ -31,7 +33,12 @@ async def back_up_within_room[T](
     Raises StoreFullError if that cannot fit, or once the disk reaches its reserve.
     """
     directory = Path(repository.location)
-    disk = await asyncio.to_thread(os.statvfs, directory)
+
+    async def call[R](function: Callable[[Path], R]) -> R:
+        bound = partial(function, directory)
+        return await call_store(repository.location, bound, repository.max_silence_s)
+
+    disk = await call(os.statvfs)
     free_bytes = disk.f_bavail * disk.f_frsize
     reserve_bytes = get_reserve_bytes(disk)
     if disk.f_blocks and free_bytes - min_bytes < reserve_bytes:
@@ -45,7 +52,7 @@ async def back_up_within_room[T](
     try:
         while not (task.done() or shortage):
             await asyncio.wait({task}, timeout=POLL_INTERVAL_S)
-            shortage = await asyncio.to_thread(describe_shortage, [directory])
+            shortage = await call(lambda path: describe_shortage([path]))
         if task.done():
             return task.result()
     except restic.StoreFullError as error:  # something else has taken the reserve meanwhile
@@ -55,7 +62,7 @@ async def back_up_within_room[T](
         await asyncio.gather(task, return_exceptions=True)
     with contextlib.suppress(restic.BackupStoreError):  # the next prune removes the rest
         await restic.remove_unused_data(repository)
-        await asyncio.to_thread(_remove_partial_packs, directory)
+        await call(_remove_partial_packs)
     raise restic.StoreFullError(f"{_NO_ROOM}: {shortage}", hint=_HINT)
 
 

@@ -28,6 +28,8 @@ TIMESTAMP_RESOLUTION_NS = 20_000_000
 _SECOND_NS = 1_000_000_000
 _FICLONE = 0x40049409
 """The ioctl that shares a file's blocks instead of copying them, as on XFS and Btrfs."""
+_PROGRAM_BITS = stat.S_ISUID | stat.S_ISGID | stat.S_IXGRP
+"""Even a `chown` that changes nothing takes the privileges of a program with these."""
 _UNKNOWN = 0
 """The signature of an entry that must be mirrored again."""
 _LASTING_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EINTR)
@@ -238,6 +240,21 @@ class VolumeMirror:
             raise InterruptedError(errno.EINTR, "the copy was cancelled")
 
 
+def renew_change_times(directory: Path, since_ns: int) -> None:
+    """Give a new change time to each file that has changed since `since_ns`.
+
+    Linux dates only the first write to a mapped page. restic may have read the file between that
+    write and a later one, and would then reuse that content for as long as the times stay.
+    """
+    for _, _, names, parent_fd in os.fwalk(directory):
+        for name in names:
+            with contextlib.suppress(OSError):
+                status = os.lstat(name, dir_fd=parent_fd)
+                is_changed = status.st_ctime_ns > since_ns - _get_resolution_ns(status)
+                if is_changed and not status.st_mode & _PROGRAM_BITS:
+                    os.chown(name, -1, -1, dir_fd=parent_fd, follow_symlinks=False)
+
+
 def find_unreadable_file(directory: Path, skipped: Container[str]) -> str:
     """Read all files except the `skipped` paths, and return the first error, or "". A file that
     is deleted or replaced meanwhile is no error.
@@ -291,8 +308,16 @@ def _write_metadata(path: str, metadata: _Metadata) -> None:
 
 def _is_recent(status: os.stat_result) -> bool:
     """Return True if another change of the file could leave its times as they are."""
-    resolution_ns = TIMESTAMP_RESOLUTION_NS if status.st_ctime_ns % _SECOND_NS else 2 * _SECOND_NS
-    return abs(time.time_ns() - status.st_ctime_ns) < resolution_ns
+    return abs(read_file_clock_ns() - status.st_ctime_ns) < _get_resolution_ns(status)
+
+
+def _get_resolution_ns(status: os.stat_result) -> int:
+    return TIMESTAMP_RESOLUTION_NS if status.st_ctime_ns % _SECOND_NS else 2 * _SECOND_NS
+
+
+def read_file_clock_ns() -> int:
+    """Return the time of the kernel's clock that dates files."""
+    return time.clock_gettime_ns(time.CLOCK_REALTIME)
 
 
 def _open_without_following(path: str, flags: int) -> int:

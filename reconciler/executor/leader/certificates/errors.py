@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import threading
 from collections.abc import Callable
 
 from reconciler.errors import MillError, Unavailable, Unprocessable
+from reconciler.util.asyncio_helpers import call_in_daemon_thread
 
 MAX_ERROR_CHARS = 500
 """The maximum length of an ACME server's error message that is kept for users."""
@@ -71,36 +70,10 @@ CALL_TIMEOUT_S = 90.0
 
 
 async def run_in_daemon_thread[T](call: Callable[[], T]) -> T:
-    """Run a blocking call in a new daemon thread. Raises AcmeUnavailableError on a timeout.
-
-    The event loop's executor is not used: an unresponsive server could occupy all of its few
-    threads, and shutdown would wait for them.
-    """
-    loop = asyncio.get_running_loop()
-    future: asyncio.Future[T] = loop.create_future()
-
-    def settle(value: T | None, error: BaseException | None) -> None:
-        if future.done():
-            return
-        if error is not None:
-            future.set_exception(error)
-        else:
-            future.set_result(value)  # type: ignore[arg-type]  # it is a T if there is no error
-
-    def work() -> None:
-        value = None
-        failure = None
-        try:
-            value = call()
-        except BaseException as error:  # noqa: BLE001  # re-raised in the awaiting task
-            failure = error
-        with contextlib.suppress(RuntimeError):  # the loop is closed: the node has stopped
-            loop.call_soon_threadsafe(settle, value, failure)
-
-    threading.Thread(target=work, name="authority", daemon=True).start()
+    """Run a blocking call in a new daemon thread. Raises AcmeUnavailableError on a timeout."""
     try:
         async with asyncio.timeout(CALL_TIMEOUT_S):
-            return await future
+            return await call_in_daemon_thread(call)
     except TimeoutError:
         raise AcmeUnavailableError(
             f"the certificate authority did not respond within {CALL_TIMEOUT_S:.0f} s"

@@ -10,7 +10,7 @@ _PROBLEMS_OF_THE_DATA = frozenset({"trial-failed", "command-failed", "unprocessa
 """The problem types of a load, a start or a check that failed."""
 _DAMAGE_RE = re.compile(
     r"(?i)ciphertext|invalid data|wrong data|hash does not match|Unexpected content|truncated"
-    r"|too short|unexpected EOF|not found in|no such file|does not exist"
+    r"|too short|unexpected EOF|decrypting blob|not found in|no such file|does not exist"
 )
 """restic's words for data that a reachable store has lost or changed."""
 _NO_ROOM_RE = re.compile(r"(?i)no space left|disk (is )?full|table .* is full")
