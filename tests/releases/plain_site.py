@@ -1,6 +1,9 @@
 """The ordinary stack with the shortest manifests: no `watch`, and only a port check for `web`.
 
 Visitors request `/pay`, and mill's own requests reach the same app through fake sockets.
+
+With `BACKEND`, each page of `web` calls `api`, which calls `/hook` of `web` in turn. A version of
+`web` needs an `api` that has all of its changes. The calls go where the node's rules send them.
 """
 
 from __future__ import annotations
@@ -15,21 +18,25 @@ from typing import NamedTuple
 
 import pytest
 
+from reconciler.edge.service_nat_controller import with_staged_calls
 from reconciler.executor.agent.request_outcomes import AccessLogEntry
 from reconciler.executor.leader.deploy import container_requests
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Deploy
+from reconciler.fsm.state_records import Allocation, Deploy
+from reconciler.net.service_nat import ServiceNat
 from tests.releases.event_loop import StoryEventLoop
-from tests.releases.ordinary_stack import FILES, HEALTH, WATCH_S, Stack, running_stack, with_watch
+from tests.releases.ordinary_stack import FILES, HEALTH, WATCH_S, Stack, running_stack
 
 WATCH_PERIODS_S = {"explicit": WATCH_S, "default": 60}
 DROP = 0
 """In place of a status: the container closes the connection without a response."""
+BACKEND = 'service "api" {\n  build { context = "app" }\n  command = ["api"]\n  port = 80\n}\n'
 
 
 class Page(NamedTuple):
     status: int = 200
     delay_s: float = 0
+    location: str = ""
 
 
 SILENT = Page(delay_s=math.inf)
@@ -44,12 +51,20 @@ class DirectRequest(NamedTuple):
 
 
 class PlainSite:
-    """`pages` are by a change that a version contains, and the path. `*` matches every one."""
+    """`pages` are by a change that a version contains, and the path. `*` matches every one.
+
+    `api` gets requests for `/api`. Once the migration of a change in `renames` has run, the
+    versions without that change cannot read the schema.
+    """
 
     stack: Stack
 
     def __init__(self) -> None:
         self.pages: dict[tuple[str, str], Page] = {}
+        self.renames: set[str] = set()
+        self.calls: set[tuple[str, str]] = set()
+        """The newest changes of each `web` that has served a visitor, and of its `api`."""
+        self.visited = "web"
         self.visitors = 0
         """The number of addresses that send four requests a second between them."""
         self.requests: list[DirectRequest] = []
@@ -57,7 +72,7 @@ class PlainSite:
     @property
     def state(self) -> State:
         cluster = self.stack.cluster
-        return cluster.processes[cluster.log.leader].node.ledger.state
+        return cluster.processes[cluster.log.leader or min(cluster.processes)].node.ledger.state
 
     def find_deploy(self, commit: str) -> Deploy:
         deploys = self.state.deploys.values()
@@ -73,7 +88,7 @@ class PlainSite:
         )
 
     def list_alarms(self) -> list[str]:
-        return [alarm["summary"] for alarm in self.stack.reader.get_json("/v1/alarms")["alarms"]]
+        return [alarm["what"] for alarm in self.stack.reader.get_json("/v1/alarms")["alarms"]]
 
     def configure(self, setting: str, service: str = "web") -> None:
         """Add a line to a service in the checkout."""
@@ -96,9 +111,45 @@ class PlainSite:
         self.stack.wait_until(condition, "the condition holds")
 
     def find_page(self, alloc: str, path: str) -> Page:
+        """Return a container's response, which may depend on its calls and on the schema."""
+        page = self._find_own_page(alloc, path)
+        caller = self.state.allocations.get(alloc)
+        if caller is None or page.status != 200 or not caller.service.startswith("web"):
+            return page
+        changes = {*self._list_changes(alloc)}
+        migrate = caller.service.replace("web", "migrate")
+        runs = (s.version.tag for s in self.stack.cluster.starts if s.service == migrate)
+        if self.renames and any(self.renames & {*tag.split(".")} - changes for tag in runs):
+            return Page(500)
+        name = caller.service.replace("web", "api")
+        if name not in self.state.services:
+            return page
+        api = self._connect(caller, name)
+        hook = api and self._connect(api, caller.service)
+        if not (api and hook):
+            return Page(502)
+        if path == "/pay":
+            self.calls.add((self._list_changes(alloc)[-1], self._list_changes(api.id)[-1]))
+        answers = self._find_own_page(api.id, "/api"), self._find_own_page(hook.id, "/hook")
+        is_served = changes <= {*self._list_changes(api.id)} and answers == (Page(), Page())
+        return page if is_served else Page(500)
+
+    def _find_own_page(self, alloc: str, path: str) -> Page:
         changes = (*reversed(self._list_changes(alloc)), "*")
         keys = ((change, item) for change in changes for item in (path, "*"))
         return next((self.pages[key] for key in keys if key in self.pages), Page())
+
+    def _connect(self, caller: Allocation, service: str) -> Allocation | None:
+        """Return the container that gets a connection to a service's name."""
+        state = self.state
+        nat = with_staged_calls(ServiceNat(), state, f"{caller.address.rpartition('.')[0]}.0/24")
+        release, addresses = nat.staged.get(state.services[service].vip, (0, ()))
+        allocs = state.active_allocs_of_service(service)
+        if nat.staged_callers.get(caller.address) == release:
+            assert not caller.live, f"{caller.id} is live, but calls a container that is not"
+            return next(alloc for alloc in allocs if alloc.address in addresses)
+        routed = self.stack.cluster._list_routed_allocs().get(service, ())
+        return next((alloc for alloc in allocs if alloc.id in routed), None)
 
     def receive(self, address: str, head: str) -> Page:
         allocs = self.state.allocations.values()
@@ -111,12 +162,12 @@ class PlainSite:
         cluster = self.stack.cluster
         for number in range(10**9):
             await asyncio.sleep(0.25)
-            routed = cluster._list_routed_allocs()["web"]
+            routed = cluster._list_routed_allocs()[self.visited]
             if routed and self.visitors:
                 alloc = routed[number % len(routed)]
                 entry = AccessLogEntry(
                     status=self.find_page(alloc, "/pay").status,
-                    service="web",
+                    service=self.visited,
                     alloc=alloc,
                     visitor=f"192.0.2.{number % self.visitors}",
                     path="/pay",
@@ -135,8 +186,12 @@ class _DirectSocket(socket.socket):
 
 
 @contextlib.contextmanager
-def running_plain_site(directory: Path, settings: str = "", gates: str = "") -> Iterator[PlainSite]:
-    """Yield a site that runs `v1`. `settings` are further lines of `web`."""
+def running_plain_site(
+    directory: Path, settings: str = "", gates: str = "", others: str = ""
+) -> Iterator[PlainSite]:
+    """Yield a site that runs `v1`. `settings` are further lines of `web`, and `others` further
+    blocks, such as BACKEND.
+    """
     site = PlainSite()
 
     async def connect(_loop: object, sock: socket.socket, target: tuple[str, int]) -> None:
@@ -150,9 +205,10 @@ def running_plain_site(directory: Path, settings: str = "", gates: str = "") -> 
         await asyncio.sleep(min(sock.page.delay_s, 10_000))
         if sock.page.status == DROP:
             return b""
-        return b"HTTP/1.1 %d Status\r\ncontent-length: 0\r\n\r\n" % sock.page.status
+        location = f"location: {sock.page.location}\r\n" if sock.page.location else ""
+        return f"HTTP/1.1 {sock.page.status} X\r\n{location}content-length: 0\r\n\r\n".encode()
 
-    app = FILES["app.mill"].replace(HEALTH, settings, 1)
+    app = FILES["app.mill"].replace(HEALTH, settings, 1) + others
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(StoryEventLoop, "sock_connect", connect)
         patch.setattr(StoryEventLoop, "sock_sendall", send)
@@ -172,11 +228,8 @@ def running_plain_site(directory: Path, settings: str = "", gates: str = "") -> 
 
 @contextlib.contextmanager
 def running_watched_stack(directory: Path, gates: str, watch: str) -> Iterator[Stack]:
-    """Yield the ordinary stack if `watch` is `explicit`, and a visited plain site otherwise."""
-    if watch == "explicit":
-        with running_stack(directory, gates, with_watch(standby=True)) as stack:
-            yield stack
-    else:
-        with running_plain_site(directory, gates=gates) as site:
-            site.visitors = 20
-            yield site.stack
+    """Yield a visited site with a backend, and with the `explicit` or the `default` watch."""
+    settings = f'watch = "{WATCH_S}s"; standby = true\n{HEALTH}' if watch == "explicit" else ""
+    with running_plain_site(directory, settings, gates, BACKEND) as site:
+        site.visitors = 20
+        yield site.stack
