@@ -769,6 +769,8 @@ class DeployFailure(
     cancelled_by: str = ignorable_by_older_nodes("")
     is_probe_failure: bool = ignorable_by_older_nodes(False)
     """A watched version runs but fails its health check, so it may recover by itself."""
+    is_route_failure: bool = ignorable_by_older_nodes(False)
+    """The new version was healthy, but failed the request for its route."""
     unsafe: tuple[str, ...] = ignorable_by_older_nodes(())
     """The services whose pulled images were refused, because they need `--allow-unsafe`."""
 
@@ -1173,6 +1175,10 @@ class Deploy(ImmutableRecord, frozen=True, kw_only=True):
     """Read these through `plan/warning_labels.py`, which also covers older records."""
     failed_route_checks: tuple[str, ...] = ignorable_by_older_nodes(())
     """The services of which neither version passed the request for a route before the switch."""
+    passed_before_stop: tuple[str, ...] = ignorable_by_older_nodes(())
+    """The services whose old version passed that request, and then stopped first."""
+    restored_route_failure: str = ignorable_by_older_nodes("")
+    """How the old version failed that request, after the rollback had started it again."""
     replaced_versions: ReplacedVersions | None = ignorable_by_older_nodes(None)
     resumed_watch: ResumedWatch | None = added_in_format(22, None)
 

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployTrigger, ServiceChange
 from reconciler.language.spec import ServiceSpec, Workload
+from reconciler.plan.data.third_party_services import has_implied_upgrades
 from reconciler.plan.releases.unproven_deploys import runs_unproven_version
 from reconciler.plan.releases.watch_scope import is_emergency
 from reconciler.plan.resource_reservations import is_preview_workload
@@ -30,11 +31,13 @@ def is_guarded_by_default(
     origin: DeployTrigger,
     changes: Sequence[ServiceChange],
     specs: Mapping[str, Workload],
+    *,
+    before_switch: bool = False,
 ) -> bool:
-    """Return True if a deploy may get the default watch and the check of its routes.
+    """Return True if a deploy may get the default watch, or `before_switch` its route checks.
 
     A rollback undoes the whole deploy, so one service that must not go back exempts all of them.
-    `specs` is keyed by hash.
+    Before the switch, data exempts only a new image of someone else. `specs` is keyed by hash.
     """
     if origin.kind not in ("git", "manual"):
         return False
@@ -42,13 +45,14 @@ def is_guarded_by_default(
         return False
     if any(change.action == "remove" and change.batch for change in changes):
         return False  # another service takes over its volume
-    return not any(
-        new.skips_watch
-        or new.upgrade
-        or is_preview_workload(new)
-        or stops_first_for_data(change.strategy, old, new)
-        for change, old, new in _list_replacements(state, changes, specs)
-    )
+    for change, old, new in _list_replacements(state, changes, specs):
+        if new.skips_watch or new.upgrade or is_preview_workload(new):
+            return False
+        live = state.live_revision(new.name)
+        is_upgrade = has_implied_upgrades(new) and live is not None and live.digest != change.digest
+        if stops_first_for_data(change.strategy, old, new) and (is_upgrade or not before_switch):
+            return False
+    return True
 
 
 def with_default_watch(

@@ -54,3 +54,40 @@ def test_service_in_maintenance_gets_no_request() -> None:
     service = replace(STATE.services["web"], maintenance=MaintenanceMode("ada", 1))
     spec = parse('route "a.test" { }')
     assert plan_route_requests(State(services={"web": service}), spec, spec) is None
+
+
+OTHER_ROUTES = """
+route "a.test" { path = "/admin"; auth = "users" }
+route "a.test" { path = "/old"; redirect = "https://b.test" }
+route "a.test" { path = "/app"; strip_prefix = true; port = 81 }
+route "b.test" { }
+"""
+
+
+@pytest.mark.parametrize(
+    ("location", "expected"),
+    [
+        ("/login?next=/", (80, "/login?next=/", "http")),
+        ("login#top", (80, "/login", "http")),
+        ("https://A.test", (80, "/", "https")),
+        ("/app/x/", (81, "/x/", "http")),
+        ("/app", (81, "/", "http")),
+        ("/caf%C3%A9", (80, "/caf%C3%A9", "http")),
+        *[(path, None) for path in ("/admin/x", "/ADMIN", "/x/../admin", "/%61dmin", "/admin;a")],
+        *[(url, None) for url in ("//b.test/", "http://a.test:81/", "ftp://a.test/", "http://[")],
+        ("/old", None),
+        ("/private", None),
+    ],
+)
+def test_redirect_is_followed_only_to_an_open_page_of_the_same_host(
+    location: str, expected: object
+) -> None:
+    new = parse(f'route "a.test" {{ }}{OTHER_ROUTES}')
+    old = parse('route "a.test" { }\nroute "a.test" { path = "/private"; auth = "users" }')
+    request = plan_route_requests(STATE, new, old).new.follow(location)
+    assert (request and (*request[:2], request.headers["x-forwarded-proto"])) == expected
+
+
+def test_redirect_behind_a_login_is_not_followed() -> None:
+    spec = parse('route "a.test" { auth = "users" }')
+    assert plan_route_requests(STATE, spec, spec).new.follow("/start") is None

@@ -1,4 +1,4 @@
-"""Before the switch, mill requests the route of a service that checks only its port."""
+"""Before the switch, mill requests the route of a service from both of its versions."""
 
 from __future__ import annotations
 
@@ -6,11 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from tests.releases.plain_site import DROP, SILENT, Page, running_plain_site
+from tests.releases.ordinary_stack import HEALTH, Fault
+from tests.releases.plain_site import BACKEND, DROP, SILENT, Page, running_plain_site
 
 pytestmark = pytest.mark.slow
 
 DEADLINE = 'health { deadline = "15s" }'
+VOLUME = 'volume "uploads" { path = "/uploads"; size = "1Gi"; backup = false }'
+AFTER_TASK = 'task "index" { build { context = "app" }; command = ["index"]; run = "after" }\n'
 
 
 @pytest.mark.parametrize(
@@ -20,14 +23,16 @@ DEADLINE = 'health { deadline = "15s" }'
         (Page(DROP), ""),
         (Page(503, delay_s=7), ""),
         (Page(500), 'replicas = 2\nstrategy = "rolling"'),
+        (Page(503), HEALTH),
+        (Page(302, location="/login"), ""),
     ],
-    ids=["error", "dropped", "slow error", "rolling"],
+    ids=["error", "dropped", "slow error", "rolling", "own health check", "redirect"],
 )
 def test_broken_home_page_fails_the_deploy_before_any_traffic(
     tmp_path: Path, page: Page, settings: str
 ) -> None:
-    with running_plain_site(tmp_path, f"{DEADLINE}\n{settings}") as site:
-        site.pages["v2", "/"] = page
+    with running_plain_site(tmp_path, f"{DEADLINE * (settings != HEALTH)}\n{settings}") as site:
+        site.pages |= {("v2", "/"): page, ("v2", "/login"): Page(500)}
         deploy = site.find_deploy(site.release("v2"))
         assert (deploy.outcome, deploy.vacated) == ("rolled_back", ())
         assert "GET /" in deploy.failure.reason
@@ -52,13 +57,15 @@ def test_commit_that_turns_the_watch_off_deploys_the_failed_version(tmp_path: Pa
     [
         ({}, ["v2"]),
         ({("v2", "/"): Page(404)}, ["v2"]),
-        ({("v2", "/"): Page(302)}, ["v2"]),
+        ({("v2", "/"): Page(302, location="/login")}, ["v2", "v2"]),
+        ({("v2", "/"): Page(302, location="/")}, ["v2"] * 6),
+        ({("v2", "/"): Page(302, location="/blog"), ("v2", "/blog"): Page(500)}, ["v2"]),
         ({("*", "/"): Page(500)}, ["v2", "v1"]),
         ({("*", "/"): SILENT}, ["v2", "v1"]),
         ({("v2", "/"): SILENT}, ["v2", "v1"]),
         ({("v2", "/"): Page(delay_s=5)}, ["v2", "v1"]),
     ],
-    ids=["good", "not found", "redirect", "always failed", "long poll", "silent", "slow"],
+    ids=["good", "404", "redirect", "loop", "other service", "failed", "poll", "silent", "slow"],
 )
 def test_version_that_is_not_worse_is_deployed(tmp_path: Path, pages: dict, asked: list) -> None:
     with running_plain_site(tmp_path, f"{DEADLINE}\nreplicas = 3") as site:
@@ -80,16 +87,83 @@ def test_version_that_warms_up_is_deployed_at_its_first_pass(tmp_path: Path) -> 
         assert site.find_deploy(commit).watch_result == "passed"
 
 
-@pytest.mark.parametrize("exemption", ["own health check", "volume", "rollback"])
-def test_exempt_deploy_is_not_failed(tmp_path: Path, exemption: str) -> None:
-    own = 'health { command = ["check"] }' if exemption == "own health check" else DEADLINE
-    with running_plain_site(tmp_path, own) as site:
-        if exemption == "rollback":
-            site.release("v2")
-            site.pages |= {("v1", "/"): Page(500), ("v2", "/"): Page()}
-            assert site.stack.run("mill git rollback prod --yes").code == 0
-            assert site.list_running() == ["v1"]
-        else:
-            site.pages["v2", "/"] = Page(500)
-            site.release("v2", "app", *["db"] * (exemption == "volume"))
-            assert site.list_running() == ["v2"]
+@pytest.mark.parametrize(
+    ("settings", "others", "parts"),
+    [
+        (HEALTH, BACKEND, ["app"]),
+        (HEALTH, AFTER_TASK, ["app"]),
+        (VOLUME, BACKEND, ["app"]),
+        (VOLUME, AFTER_TASK, ["app"]),
+        ("upgrade { }", "", ["app"]),
+        (DEADLINE, "", ["app", "db"]),
+    ],
+    ids=["health, api", "health, task", "volume, api", "volume, task", "upgrade", "database"],
+)
+def test_exempt_deploy_is_not_failed(
+    tmp_path: Path, settings: str, others: str, parts: list[str]
+) -> None:
+    with running_plain_site(tmp_path, settings, others=others) as site:
+        site.pages["v2", "/"] = Page(500)
+        assert site.find_deploy(site.release("v2", *parts)).outcome == "deployed"
+
+
+def test_rollback_is_not_failed(tmp_path: Path) -> None:
+    with running_plain_site(tmp_path, DEADLINE) as site:
+        site.release("v2")
+        site.pages |= {("v1", "/"): Page(500), ("v2", "/"): Page()}
+        assert site.stack.run("mill git rollback prod --yes").code == 0
+        assert site.list_running() == ["v1"]
+
+
+@pytest.mark.parametrize(
+    ("settings", "loses_leader"),
+    [(VOLUME, False), (VOLUME, True), ("singleton = true", False), (HEALTH + VOLUME, False)],
+    ids=["volume", "new leader", "singleton", "own health check"],
+)
+def test_old_version_that_stops_first_comes_back_if_only_it_passes(
+    tmp_path: Path, settings: str, loses_leader: bool
+) -> None:
+    with running_plain_site(tmp_path, settings.replace("}vol", "}\nvol")) as site:
+        site.pages["v2", "/"] = Page(500)
+        commit = site.stack.push("v2", "app")
+        site.wait_until(lambda: len(site.requests) > 2)
+        if loses_leader:
+            site.stack.cluster.loop.run(site.stack.cluster.kill_leader(2))
+        site.stack.settle()
+        assert (site.find_deploy(commit).outcome, site.list_running()) == ("rolled_back", ["v1"])
+        assert site.list_running("worker") == ["v1"]
+
+
+@pytest.mark.parametrize(
+    "pages", [{("v2", "/"): Page(503)}, {("*", "/"): Page(500)}], ids=["migration", "failed before"]
+)
+def test_version_that_starts_alone_and_is_not_worse_is_deployed(
+    tmp_path: Path, pages: dict
+) -> None:
+    with running_plain_site(tmp_path, f"{DEADLINE}\n{VOLUME}") as site:
+        site.pages |= pages
+        deploy = site.find_deploy(site.release("v2"))
+        assert (deploy.outcome, deploy.watch_result) == ("deployed", None)
+
+
+@pytest.mark.parametrize("old", ["does not start", "fails the page"])
+@pytest.mark.parametrize("change", ["image", "variable"])
+def test_service_rolls_forward_if_its_restored_version_is_no_better(
+    tmp_path: Path, old: str, change: str
+) -> None:
+    with running_plain_site(tmp_path, f"{DEADLINE}\n{VOLUME}") as site:
+        stack = site.stack
+        site.configure('env { MODE = "new" }')
+        stack.push("v2", *["app"] * (change == "image"))
+        site.wait_until(lambda: site.requests)
+        site.pages["*", "/"] = Page(500)
+        site.wait_until(lambda: any(d.failure for d in site.state.deploys.values()))
+        if old == "does not start":
+            stack.faults["web", "v1"] = Fault("crash")
+        site.wait_until(lambda: any(d.origin.kind == "watch" for d in site.state.deploys.values()))
+        stack.faults.clear()
+        site.pages.clear()
+        stack.settle()
+        assert [variable.key for variable in site.state.live_spec("web").env] == ["MODE"]
+        assert len(site.list_running()) == 1
+        assert site.find_deploy(site.release("v3")).outcome == "deployed"

@@ -2,7 +2,9 @@
 data. Pure.
 
 If another workload has failed the deploy, and the old image does not start, the service *rolls
-forward* to its new version. That is a deploy of that one service, and is tried once.
+forward* to its new version. So does a service that stopped first and then failed only the request
+for its route, if its old version does not start or fails that request too. A roll forward is a
+deploy of that one service, and is tried once.
 """
 
 from __future__ import annotations
@@ -38,6 +40,28 @@ class PendingRollForward(msgspec.Struct, frozen=True):
     def key(self) -> str:
         """The roll forward's idempotency key, with which `apply` rejects a second one."""
         return _format_key_prefix(self.rollback) + self.spec.name
+
+    @property
+    def route_failure(self) -> str:
+        """How the restored version has failed the request for its route, or ""."""
+        is_own = self.spec.name == find_service_failed_after_stop(self.rollback)
+        return self.rollback.restored_route_failure if is_own else ""
+
+    def is_old(self, alloc: Allocation) -> bool:
+        return alloc.digest != self.change.digest or alloc.revision == self.change.from_revision
+
+
+def find_service_failed_after_stop(deploy: Deploy) -> str:
+    """Return the service that stopped first, and failed its deploy only by its route; or ""."""
+    failure = deploy.failure
+    if failure and failure.is_route_failure and failure.service in deploy.passed_before_stop:
+        return failure.service
+    return ""
+
+
+def describe_cause_of_roll_forward(rollback: Deploy, service: str) -> str:
+    is_own = rollback.restored_route_failure and service == find_service_failed_after_stop(rollback)
+    return f"the previous version of {service} {'failed too' if is_own else 'did not start'}"
 
 
 def _format_key_prefix(rollback: Deploy) -> str:
@@ -80,7 +104,8 @@ def list_pending_roll_forwards(
     candidates = (
         _find_new_version(state, rollback, failed, change)
         for change in rollback.changes
-        if change.action == "update" and change.slots and change.service != failure.service
+        if change.action == "update" and change.slots
+        if change.service != failure.service or find_service_failed_after_stop(rollback)
     )
     return [item for item in candidates if item and _is_still_pending(state, item, now_ms)]
 
@@ -106,12 +131,13 @@ def _find_new_version(
         )
     kept = (spec for spec in rollback.kept_specs if spec.name == name)
     spec = state.specs.get(new.spec_hash) or next(kept, None)
-    if spec is None or new.digest == live.digest:
-        return None
-    if not (may_migrate_data(spec) or may_migrate_data(state.spec_of_revision(live))):
+    has_data = may_migrate_data(spec) or may_migrate_data(state.spec_of_revision(live))
+    may_have_migrated = has_data and new.digest != live.digest
+    if spec is None or not (may_have_migrated or name == find_service_failed_after_stop(rollback)):
         return None
     was_healthy = any(
         alloc.digest == new.digest
+        and alloc.revision != new.from_revision
         and alloc.healthy_ms >= max(alloc.started_ms, failed.started_ms)
         and (rollback.reverts or alloc.deploy == failed.id)
         for alloc in find_allocs_of_service(state.allocations, name)
@@ -124,12 +150,12 @@ def _is_still_pending(state: State, pending: PendingRollForward, now_ms: int) ->
     name = pending.spec.name
     rollback = pending.rollback
     allocs = find_allocs_of_service(state.allocations, name)
-    migrated_ms = max(a.healthy_ms for a in allocs if a.digest == pending.change.digest)
-    for alloc in allocs:
-        is_old = alloc.digest != pending.change.digest
-        if not (is_old and alloc.healthy_ms and (alloc.live or alloc.healthy_ms > migrated_ms)):
+    migrated_ms = max(a.healthy_ms for a in allocs if not pending.is_old(a))
+    for alloc in filter(pending.is_old, allocs):
+        if not (alloc.healthy_ms and (alloc.live or alloc.healthy_ms > migrated_ms)):
             continue
-        has_lasted = alloc.status == "healthy" and now_ms - alloc.healthy_ms >= DATA_LOAD_MS
+        is_up = alloc.status == "healthy" and not pending.route_failure
+        has_lasted = is_up and now_ms - alloc.healthy_ms >= DATA_LOAD_MS
         # The state does not say for how long a failed container was healthy.
         is_recent = alloc.scheduled_ms > migrated_ms and _is_undecided(state, pending, now_ms)
         if has_lasted or not is_recent:
@@ -194,7 +220,9 @@ def describe_roll_forwards(state: State, rollback: Deploy) -> list[str]:
             result = "rolling forward to its new version failed too"
         else:
             result = "it is rolling forward to its new version"
-        texts.append(f"the previous version of {name} did not start, and {result} ({deploy.id})")
+        texts.append(
+            f"{describe_cause_of_roll_forward(rollback, name)}, and {result} ({deploy.id})"
+        )
     return texts
 
 

@@ -20,24 +20,20 @@ RequestRoute = Callable[[str, RouteRequest, float], Awaitable[RouteResponse]]
 """Sends a request to the container with an address, and waits for at most some seconds."""
 
 READ_BYTES = 64 * 1024
-
-
-async def send_request(netns_path: str, address: str, port: int, request: h11.Request) -> int:
-    """Send a request on a new connection, and return the status of its response.
-
-    `netns_path` is the network namespace that can reach all allocations; "" is the caller's own.
-    Raises MillError if this node cannot create the socket, and OSError or `h11.ProtocolError` if no
-    response arrives. There is no timeout.
-    """
-    return (await fetch_response(netns_path, address, port, request, 0))[0]
+MAX_REDIRECTS = 5
+"""A longer chain is probably a loop, in which the app waits for a cookie."""
+MAX_PATH_CHARS = 80
 
 
 async def fetch_response(
     netns_path: str, address: str, port: int, request: h11.Request, max_body_bytes: int
-) -> tuple[int, bytes]:
-    """Send a request as `send_request` does, and return the status and the start of the body.
+) -> tuple[h11.Response, bytes]:
+    """Send a request on a new connection, and return the response and the start of its body.
 
+    `netns_path` is the network namespace that can reach all allocations; "" is the caller's own.
     Only the body of a success is read, up to about `max_body_bytes` or the connection's failure.
+    Raises MillError if this node cannot create the socket, and OSError or `h11.ProtocolError` if no
+    response arrives. There is no timeout.
     """
     loop = asyncio.get_running_loop()
     connection = h11.Connection(h11.CLIENT)
@@ -66,7 +62,7 @@ async def fetch_response(
                 if not isinstance(event := await receive_event(), h11.Data):
                     break
                 body += event.data
-        return response.status_code, body
+        return response, body
 
 
 async def skip_route_request(_address: str, _request: RouteRequest, _s: float) -> RouteResponse:
@@ -77,16 +73,24 @@ async def skip_route_request(_address: str, _request: RouteRequest, _s: float) -
 async def request_route(
     netns_path: str, address: str, request: RouteRequest, timeout_s: float
 ) -> RouteResponse:
-    """Send a GET request to a container, and classify the response. A redirect is not followed."""
+    """Send a GET request to a container, follow its redirects, and classify the last response."""
+    place = ""
     try:
-        headers = [(name.encode(), value.encode()) for name, value in request.headers.items()]
-        get = h11.Request(method="GET", target=request.path, headers=headers)
         async with asyncio.timeout(timeout_s):
-            status = await send_request(netns_path, address, request.port, get)
+            for _ in range(MAX_REDIRECTS + 1):
+                headers = [(key.encode(), value.encode()) for key, value in request.headers.items()]
+                get = h11.Request(method="GET", target=request.path, headers=headers)
+                response, _body = await fetch_response(netns_path, address, request.port, get, 0)
+                status = response.status_code
+                location = dict(response.headers).get(b"location", b"").decode(errors="replace")
+                if not (status // 100 == 3 and location and (target := request.follow(location))):
+                    break
+                request = target
+                place = f" at {request.path.partition('?')[0][:MAX_PATH_CHARS]}"
     except ConnectionError, h11.RemoteProtocolError:
-        return RouteResponse("failed", "no HTTP response")
+        return RouteResponse("failed", f"no HTTP response{place}")
     except TimeoutError:
-        return RouteResponse("silent", "no response in time")
+        return RouteResponse("silent", f"no response in time{place}")
     except MillError, OSError, h11.LocalProtocolError:
         return RouteResponse("unsent")
-    return RouteResponse("passed" if status < 500 else "failed", f"HTTP {status}")
+    return RouteResponse("passed" if status < 500 else "failed", f"HTTP {status}{place}", status)

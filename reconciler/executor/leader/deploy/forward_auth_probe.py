@@ -236,9 +236,10 @@ async def _probe_route(netns_path: str, alloc: Allocation, guarded: _GuardedRout
     warning = ""
     for path in (guarded.route.path, f"{guarded.route.path.rstrip('/')}/{PROBE_PAGE}"):
         request = _build_check(guarded, quote(path, safe=SAFE_PATH_CHARS))
-        status, body = await fetch_response(
+        response, body = await fetch_response(
             netns_path, alloc.address, alloc.port or 0, request, MAX_BODY_BYTES
         )
+        status = response.status_code
         if _HTML_DOCUMENT_RE.match(body):
             return _ProbeResult(_describe_page(guarded, request, status), approves_with_page=True)
         if status < 300:

@@ -6,7 +6,9 @@ import asyncio
 from functools import partial
 
 import msgspec
+from msgspec.structs import replace
 
+from reconciler.executor.leader.deploy.route_check import RouteCheck
 from reconciler.executor.leader.deploy.stage_context import DeployContext
 from reconciler.executor.leader.deploy.stage_warnings import (
     warn_about_killed_versions,
@@ -23,7 +25,10 @@ from reconciler.fsm.apply_allocations import stopped_replicas_awaiting_replaceme
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import ENDED_STATUSES
 from reconciler.plan.alloc_stops import get_stop_timeout_ms
-from reconciler.plan.releases.roll_forwards import list_pending_roll_forwards
+from reconciler.plan.releases.roll_forwards import (
+    find_service_failed_after_stop,
+    list_pending_roll_forwards,
+)
 
 ROLLBACK_TIMEOUT_S = 60.0
 """A rollback that makes no progress for this long ends as `rollback_failed`."""
@@ -78,6 +83,9 @@ class RollbackStage(msgspec.Struct, frozen=True):
         except TimeoutError:
             await self._end_failed_rollback()
         else:
+            if route_failure := await self._check_restored_route():
+                await self._end_failed_rollback(route_failure)
+                return
             await warn_about_killed_versions(self.ctx)
             await self.ctx.try_propose_command(
                 c.EndRollback(
@@ -86,10 +94,18 @@ class RollbackStage(msgspec.Struct, frozen=True):
                 )
             )
 
-    def _list_services_to_roll_forward(self, state: State) -> tuple[str, ...]:
-        """Return the services that will roll forward if their old version does not start."""
-        now_ms = self.ctx.ledger.clock.wall_ms()
-        pending = list_pending_roll_forwards(state, self.ctx.current_deploy_record, now_ms)
+    async def _check_restored_route(self) -> str:
+        """Return how a restored version fails the request that has failed the deploy, or ""."""
+        deploy = self.ctx.current_deploy_record
+        change = deploy.find_service_change(find_service_failed_after_stop(deploy))
+        return await RouteCheck(self.ctx, change, ()).describe_restored_failure() if change else ""
+
+    def _list_services_to_roll_forward(
+        self, state: State, route_failure: str = ""
+    ) -> tuple[str, ...]:
+        """Return the services that will roll forward if their old version does not work."""
+        deploy = replace(self.ctx.current_deploy_record, restored_route_failure=route_failure)
+        pending = list_pending_roll_forwards(state, deploy, self.ctx.ledger.clock.wall_ms())
         return tuple(item.spec.name for item in pending)
 
     def _is_old_version_loading_data(self, state: State) -> bool:
@@ -113,13 +129,13 @@ class RollbackStage(msgspec.Struct, frozen=True):
             return True
         return not all(run.has_ended for run in state.runs.values() if run.deploy == deploy_id)
 
-    async def _end_failed_rollback(self) -> None:
+    async def _end_failed_rollback(self, route_failure: str = "") -> None:
         """End the deploy. Keep the specs for rolling forward, and advise on services left down."""
         await warn_about_killed_versions(self.ctx)
-        pending = self._list_services_to_roll_forward(self.ctx.ledger.state)
+        pending = self._list_services_to_roll_forward(self.ctx.ledger.state, route_failure)
         await warn_about_services_left_down(self.ctx, rolling_forward=pending)
         await self.ctx.try_propose_command(
-            c.EndRollback(self.ctx.deploy_id, "rollback_failed", keeps_specs_of=pending)
+            c.EndRollback(self.ctx.deploy_id, "rollback_failed", pending, route_failure)
         )
 
     def _rollback_allowance_s(self) -> float:

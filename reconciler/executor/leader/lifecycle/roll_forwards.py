@@ -28,6 +28,7 @@ from reconciler.plan.deploy_plan import make_deploy_plan
 from reconciler.plan.diff import DesiredService
 from reconciler.plan.releases.roll_forwards import (
     PendingRollForward,
+    describe_cause_of_roll_forward,
     list_pending_roll_forwards,
     list_rollbacks_that_allow_roll_forwards,
 )
@@ -68,7 +69,7 @@ class RollForwardController(msgspec.Struct):
 
     async def _roll_forward_if_due(self, state: State, pending: PendingRollForward) -> None:
         name = pending.spec.name
-        cause = describe_failed_start(state, self.agents, name)
+        cause = pending.route_failure or describe_failed_start(state, self.agents, name)
         if not cause or state.running_deploy_for_workload(name):
             return
         try:
@@ -123,7 +124,7 @@ def _build_roll_forward_commands(
     plan = make_deploy_plan(
         [DesiredService(spec, new.digest, new.secrets)], planned_state, is_rollback=True
     )
-    warning = f"the previous version of {spec.name} did not start ({cause})"
+    warning = f"{describe_cause_of_roll_forward(pending.rollback, spec.name)} ({cause})"
     plan = add_secrets_to_plan(replace(plan, warnings=(warning,)), secrets, planned_state)
     origin = DeployTrigger(
         kind="watch",
