@@ -1,9 +1,8 @@
 # make install   install .venv/bin/mill and its dependencies
 # make demo      run an end-to-end demo with real containers, in a few minutes
 # make package   build a Debian package in dist/; for another architecture: make package ARCH=arm64
-# make package FOR_PYTHON=3.12  build it for another Python version, such as that of Ubuntu 24.04
 # make release URL=https://… KEY=FINGERPRINT  write packages, a signed apt repository, the wheel and the manual to dist/release/
-# make release TARGETS=debian12-amd64  write a local trial with a temporary key, and only some packages
+# make release ARCH=amd64  write a local trial with a temporary key, and only one package
 # make format    format the code
 # make check     check the formatting, and run the linter and the type checker
 # make quick     run the linter, the cheap tests and those nearest to the changed files, in about two minutes
@@ -19,17 +18,13 @@
 # make docs      build the manual as a site in build/site
 # make screenshots  regenerate the manual's screenshots of the web UI
 # make clean     remove .venv, build output and caches
-# Each target installs the dependencies that it lacks: Debian packages with apt, Python packages from the lock file.
+# Each target installs the dependencies that it lacks: Debian packages with apt, Python and its packages from the lock files.
 
 SHELL := /bin/bash
 # Always cache bytecode, regardless of the environment: the CLI starts twice as fast.
 unexport PYTHONDONTWRITEBYTECODE
-# A new .venv gets the Python of .python-version. A machine without it, and a server, use Debian's.
-SYSTEM_PYTHON := $(firstword $(wildcard /usr/bin/python3) python3)
-LATEST_PYTHON := python$(file <.python-version)
-PYTHON ?= $(if $(filter install,$(MAKECMDGOALS)),$(SYSTEM_PYTHON),$(shell $(LATEST_PYTHON) -c '' 2>/dev/null && echo $(LATEST_PYTHON) || echo $(SYSTEM_PYTHON)))
 BIN := .venv/bin
-INSTALL = PYTHON="$(PYTHON)" bash scripts/install.sh
+INSTALL = bash scripts/install.sh
 # Run this before any test: the compiler has a low priority, so it barely advances beside test clusters.
 COMPILE_BUILDCTL = $(BIN)/python -c 'from reconciler.buildkitd.compiler import ensure_compiled; ensure_compiled("buildctl")'
 CAN_RUN_CONTAINERS = $(if $(shell bash scripts/missing-privileges.sh),,yes)
@@ -65,14 +60,12 @@ install:
 venv:
 	@$(INSTALL)
 
-package:
-	@$(INSTALL) $(if $(ARCH),$(GO_PACKAGE))
-	@$(if $(ARCH),,bash scripts/buildkit.sh)
-	@$(BIN)/python -m debian.build $(ARCH) $(if $(FOR_PYTHON),--python $(FOR_PYTHON))
+package: venv
+	@$(BIN)/python -m debian.build $(ARCH)
 
 release:
-	@$(INSTALL) $(RELEASE_PACKAGES) $(GO_PACKAGE)
-	@$(BIN)/python -m debian.release --url "$$URL" --key "$$KEY" --targets "$$TARGETS" --out "$$OUT"
+	@$(INSTALL) $(RELEASE_PACKAGES)
+	@$(BIN)/python -m debian.release --url "$$URL" --key "$$KEY" --architectures "$$ARCH" --out "$$OUT"
 
 # The demo installs BuildKit when it first builds an image.
 demo:
@@ -80,8 +73,8 @@ demo:
 	@$(INSTALL) $(DEMO_PACKAGES)
 	@$(BIN)/python -m examples.demo
 
-docs:
-	@PYTHON="$(PYTHON)" bash scripts/docs.sh
+docs: venv
+	@bash scripts/docs.sh
 
 format: venv
 	$(BIN)/ruff format .
@@ -107,7 +100,7 @@ test test-slow coverage:
 	$(BIN)/ruff format --check --quiet . || { echo 'error: run make format'; exit 1; }
 	$(BIN)/ruff check .
 	@$(if $(CAN_RUN_CONTAINERS),bash scripts/buildkit.sh)
-	@PYTHON="$(PYTHON)" bash scripts/docs.sh --install
+	@bash scripts/docs.sh --install
 	@$(BIN)/python -m $(RUNNER) --lanes "$(LANES)"
 
 bench:

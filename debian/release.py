@@ -19,9 +19,10 @@ from collections.abc import Sequence
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from debian.build import ROOT, PackageOptions, build_package, build_wheel
-from debian.repository import APT_DIR, TARGETS, write_repository
+from debian.build import ARCHITECTURES, build_package, build_wheel, format_package_name
+from debian.repository import APT_DIR, POOL_DIR, write_repository
 from debian.signing import SigningKey, create_trial_key, find_signing_key
+from debian.tools import ROOT
 from reconciler.errors import MillError
 from reconciler.version import VERSION
 
@@ -36,13 +37,13 @@ def main(arguments: list[str]) -> int:
     parser = argparse.ArgumentParser(prog="make release", description=__doc__)
     parser.add_argument("--url", default="", help="the address at which the host serves the files")
     parser.add_argument("--key", default="", help="the fingerprint of a secret key of gpg")
-    parser.add_argument("--targets", default="", help=f"some of: {' '.join(TARGETS)}")
+    parser.add_argument("--architectures", default="", help="default: amd64 and arm64")
     parser.add_argument("--out", default="", help="default: dist/release or dist/trial-release")
     options = parser.parse_args(arguments)
     site = Path(options.out or ROOT / "dist" / ("release" if options.key else "trial-release"))
     try:
         url = resolve_url(options.url, has_key=bool(options.key))
-        targets = parse_targets(options.targets)
+        architectures = parse_architectures(options.architectures)
         _check_output_dir(site)
         with (
             contextlib.nullcontext(find_signing_key(options.key))
@@ -51,7 +52,7 @@ def main(arguments: list[str]) -> int:
         ) as key:
             if not options.key:
                 print("no KEY is set: making a local trial with a temporary key", flush=True)
-            available = write_release(site.resolve(), url, key, targets)
+            available = write_release(site.resolve(), url, key, architectures)
     except MillError as error:
         print(f"error: {error}\nhint: {error.hint}", file=sys.stderr)
         return 1
@@ -90,15 +91,15 @@ def resolve_url(url: str, *, has_key: bool) -> str:
     return url.rstrip("/")
 
 
-def parse_targets(text: str) -> list[str]:
-    """Return the targets in a list with spaces or commas, or all targets if it is empty."""
+def parse_architectures(text: str) -> list[str]:
+    """Return the architectures in a list with spaces or commas, or all if it is empty."""
     names = list(dict.fromkeys(text.replace(",", " ").split()))
-    if unknown := [name for name in names if name not in TARGETS]:
+    if unknown := [name for name in names if name not in ARCHITECTURES]:
         raise MillError(
-            f"unknown target {', '.join(unknown)}",
-            hint=f"set TARGETS to some of: {' '.join(TARGETS)}",
+            f"unknown architecture {', '.join(unknown)}",
+            hint=f"set ARCH to {' or '.join(ARCHITECTURES)}, or omit it for both",
         )
-    return names or list(TARGETS)
+    return names or list(ARCHITECTURES)
 
 
 def _check_output_dir(site: Path) -> None:
@@ -110,8 +111,8 @@ def _check_output_dir(site: Path) -> None:
         )
 
 
-def write_release(site: Path, url: str, key: SigningKey, targets: Sequence[str]) -> list[str]:
-    """Build the targets and add them to `site`. Return all targets that have a package there.
+def write_release(site: Path, url: str, key: SigningKey, architectures: Sequence[str]) -> list[str]:
+    """Build the packages and add them to `site`. Return all architectures that have one there.
 
     `site` is changed only after every build has succeeded.
     """
@@ -121,19 +122,10 @@ def write_release(site: Path, url: str, key: SigningKey, targets: Sequence[str])
         docs = ["bash", ROOT / "scripts/docs.sh", built / "docs"]
         subprocess.run(docs, check=True, stdout=subprocess.PIPE)
         print("building the client's wheel", flush=True)
-        wheel = build_wheel(built / "client")
-        for number, name in enumerate(targets, 1):
-            print(f"building the package for {name} ({number} of {len(targets)})", flush=True)
-            distribution, architecture = TARGETS[name]
-            options = PackageOptions(
-                architecture,
-                distribution.python_version,
-                distribution.glibc_minor,
-                distribution.version_suffix,
-                key.user_id,
-            )
-            filename = f"mill_{VERSION}{distribution.version_suffix}_{architecture}.deb"
-            build_package(options, wheel, distribution.pool_dir(built) / filename)
+        build_wheel(built / "client")
+        for name in architectures:
+            print(f"building the package for {name}", flush=True)
+            build_package(name, built / POOL_DIR / format_package_name(name), key.user_id)
         shutil.rmtree(site / "docs", ignore_errors=True)  # it may have pages that were removed
         built.chmod(0o755)  # copytree gives this mode to `site`
         shutil.copytree(built, site, dirs_exist_ok=True)

@@ -1,5 +1,7 @@
-"""Write a static, signed apt repository with one suite for each distribution, and the script that
-installs from it.
+"""Write a static, signed apt repository, and the script that installs from it.
+
+Every suite offers the same packages. A suite also keeps those of versions before 0.23.0, which were
+built for one distribution each.
 """
 
 from __future__ import annotations
@@ -8,81 +10,57 @@ import gzip
 import shlex
 import shutil
 import subprocess
-from dataclasses import dataclass
 from pathlib import Path
 
+from debian.build import ARCHITECTURES
 from debian.signing import SigningKey
 
-ARCHITECTURES = ("amd64", "arm64")
 APT_DIR = "apt"
-
-
-@dataclass(frozen=True)
-class Distribution:
-    """A release of Debian or Ubuntu. `name` is ID and VERSION_ID of its os-release(5), and `suite`
-    its code name.
-    """
-
-    name: str
-    suite: str
-    python_version: str
-    glibc_minor: int
-
-    @property
-    def version_suffix(self) -> str:
-        """The end of the package's version. It lets apt replace the package after an upgrade of
-        the distribution, which changes Python.
-        """
-        return f"+{self.name}"
-
-    def pool_dir(self, site: Path) -> Path:
-        return site / APT_DIR / "pool" / self.suite
-
-
-DISTRIBUTIONS = (
-    Distribution("debian12", "bookworm", "3.11", 36),
-    Distribution("debian13", "trixie", "3.13", 41),
-    Distribution("ubuntu24.04", "noble", "3.12", 39),
-    Distribution("ubuntu26.04", "resolute", "3.14", 43),
-)
-TARGETS = {
-    f"{distribution.name}-{architecture}": (distribution, architecture)
-    for distribution in DISTRIBUTIONS
-    for architecture in ARCHITECTURES
+POOL_DIR = Path(APT_DIR, "pool/main")
+SUITES = {
+    "bookworm": "debian:12",
+    "trixie": "debian:13",
+    "noble": "ubuntu:24.04",
+    "resolute": "ubuntu:26.04",
 }
+"""The ID and VERSION_ID of each suite's os-release(5), the oldest first."""
 
 
 def write_repository(site: Path, url: str, key: SigningKey) -> list[str]:
     """Index and sign all packages in the pools below `site`, and write the public key and the
-    install script for a host that serves `site` at `url`. Return the targets that have a package.
+    install script for a host that serves `site` at `url`. Return the architectures with a package.
     """
-    targets = [
-        name
-        for name, (distribution, architecture) in TARGETS.items()
-        if any(distribution.pool_dir(site).glob(f"*_{architecture}.deb"))
-    ]
+    architectures = [name for name in ARCHITECTURES if any(site.glob(f"*/pool/*/*_{name}.deb"))]
     shutil.rmtree(site / APT_DIR / "dists", ignore_errors=True)
-    for distribution in dict.fromkeys(TARGETS[name][0] for name in targets):
-        _write_suite(site / APT_DIR, distribution.suite, key)
+    shared = {name: _index_pool(site / APT_DIR, POOL_DIR.name, name) for name in ARCHITECTURES}
+    for suite in SUITES:
+        _write_suite(site / APT_DIR, suite, shared, key)
     public_key = key.export_public_key()
     (site / "mill.asc").write_text(public_key)
     script = Path(__file__).with_name("install.sh.in").read_text()
-    suites = " ".join(f"{name}:{TARGETS[name][0].suite}" for name in targets)
+    suites = " ".join(f"{system}:{suite}" for suite, system in SUITES.items())
     for placeholder, value in (
-        ("@TARGETS@", shlex.quote(suites)),
+        ("@SUITES@", shlex.quote(suites)),
+        ("@ARCHITECTURES@", shlex.quote(" ".join(architectures))),
         ("@KEY@", shlex.quote(public_key)),
         ("@URL@", shlex.quote(f"{url}/{APT_DIR}")),
     ):
         script = script.replace(placeholder, value)
     (site / "install.sh").write_text(script)
     (site / "install.sh").chmod(0o755)
-    return targets
+    return architectures
 
 
-def _write_suite(apt_dir: Path, suite: str, key: SigningKey) -> None:
+def _index_pool(apt_dir: Path, pool: str, architecture: str) -> str:
+    if not (apt_dir / "pool" / pool).is_dir():
+        return ""
+    return _run_ftparchive(apt_dir, "--arch", architecture, "packages", f"pool/{pool}")
+
+
+def _write_suite(apt_dir: Path, suite: str, shared: dict[str, str], key: SigningKey) -> None:
     suite_dir = apt_dir / "dists" / suite
     for architecture in ARCHITECTURES:
-        index = _run_ftparchive(apt_dir, "--arch", architecture, "packages", f"pool/{suite}")
+        index = shared[architecture] + _index_pool(apt_dir, suite, architecture)
         index_dir = suite_dir / "main" / f"binary-{architecture}"
         index_dir.mkdir(parents=True)
         (index_dir / "Packages").write_text(index)

@@ -5,13 +5,14 @@ cd "$(dirname "$0")/.." || exit
 source scripts/common.sh
 
 venv=build/docs-venv
-if ! cmp -s requirements-docs.lock $venv/installed.lock; then
+locks=(python.lock requirements-docs.lock)
+if ! cat "${locks[@]}" | cmp -s - $venv/installed.lock; then
   echo "installing MkDocs into $venv"
   rm -rf $venv
-  create_venv $venv
-  $venv/bin/python -m pip install -qq --disable-pip-version-check --no-compile --no-deps --require-hashes \
+  .venv/bin/python -m venv $venv
+  $venv/bin/python "${pip_install_locked[@]}" --no-compile \
     -r requirements-docs.lock || fail "pip could not install requirements-docs.lock"
-  cp requirements-docs.lock $venv/installed.lock
+  cat "${locks[@]}" >$venv/installed.lock
 fi
 [ "${1:-}" != --install ] || exit 0
 

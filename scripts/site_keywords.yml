@@ -997,6 +997,7 @@ reference/ingress.md:
 
 reference/install.md:
   check-the-system-requirements: >-
+    ubuntu, ubuntu 24.04, ubuntu 22.04, ubuntu support,
     ipv6 only server,
     requirements, minimum ram, supported os, hardware requirements, server size, raspberry pi, arm64 server, centos,
     fedora, rhel, rocky linux, supported distributions, prerequisites, container runtime, small vps, cpu architecture,
@@ -1010,8 +1011,6 @@ reference/install.md:
   change-the-data-directory: >-
     data directory, data-root, move /var/lib/mill, second disk, storage location, block storage, separate data disk,
     volumes on external drive, volume on separate disk, database on another disk
-  install-on-ubuntu: >-
-    ubuntu, ubuntu 24.04, ubuntu 22.04, ubuntu support
   install-the-client: >-
     install cli, macos, mac, windows, wsl, homebrew, pipx, download cli, install on laptop
   install-without-the-package: >-

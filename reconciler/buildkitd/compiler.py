@@ -24,7 +24,8 @@ from reconciler.errors import MillError
 
 PACKAGE_DIR = Path(__file__).resolve().parent
 BUILDKIT_GO_MODULE = "github.com/moby/buildkit"
-ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
+ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64", "arm64": "arm64"}
+"""Go's name for each name that Linux or macOS has for a processor."""
 HOST_ARCHITECTURE = ARCHITECTURES.get(platform.machine(), "")
 MIN_GO_WITH_TOOLCHAIN_SWITCHING = (1, 21)
 """From this version on, Go itself downloads the newer toolchain that a `go.mod` requires."""
@@ -88,6 +89,12 @@ def buildkit_version() -> str:
     return match[1]
 
 
+def _go_version() -> str:
+    match = re.search(r"(?m)^go (\S+)", (PACKAGE_DIR / "go.mod").read_text())
+    assert match is not None, "go mod tidy writes it"
+    return match[1]
+
+
 @contextlib.contextmanager
 def _compile_lock(program: Path) -> Iterator[None]:
     """Hold a file lock, so that concurrent installations compile a program only once."""
@@ -106,6 +113,7 @@ def _compile(program: Path) -> None:
         env = {"GOCACHE": f"{directory}/made", "GOMODCACHE": f"{directory}/fetched", **os.environ}
         env |= {
             "CGO_ENABLED": "0",
+            "GOTOOLCHAIN": f"go{_go_version()}",  # also if the installed Go is newer
             "GOOS": "linux",
             "GOARCH": program.name.rpartition("-")[2],
             "GOFLAGS": f"{os.environ.get('GOFLAGS', '')} -trimpath -modcacherw -buildvcs=false",
@@ -146,9 +154,7 @@ def find_go(env: dict[str, str]) -> str:
     match = re.search(r"go(\d+)\.(\d+)", version_output)
     if match is None or (int(match[1]), int(match[2])) >= MIN_GO_WITH_TOOLCHAIN_SWITCHING:
         return go
-    required = re.search(r"(?m)^go (\S+)", (PACKAGE_DIR / "go.mod").read_text())
-    assert required is not None, "go mod tidy writes it"
-    name = f"golang.org/toolchain@v0.0.1-go{required[1]}.linux-{ARCHITECTURES[platform.machine()]}"
+    name = f"golang.org/toolchain@v0.0.1-go{_go_version()}.{sys.platform}-{HOST_ARCHITECTURE}"
     download = subprocess.run(
         [go, "mod", "download", "-json", name],
         check=False,
@@ -159,7 +165,7 @@ def find_go(env: dict[str, str]) -> str:
     )
     if download.returncode:
         raise BuildKitCompileError(
-            f"cannot compile BuildKit: the download of Go {required[1]} failed",
+            f"cannot compile BuildKit: the download of Go {_go_version()} failed",
             hint="check that this machine reaches proxy.golang.org, or set GOPROXY",
         )
     toolchain_dir = Path(json.loads(download.stdout)["Dir"])

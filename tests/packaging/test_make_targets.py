@@ -49,10 +49,9 @@ def run_make(
     on_line: Callable[[str], object] = len,
 ) -> MakeResult:
     """Run a target on a machine that has the packages `present`, until apt would change it."""
-    for name in ("Makefile", ".python-version"):
-        shutil.copy(ROOT / name, directory)
+    shutil.copy(ROOT / "Makefile", directory)
     shutil.copytree(ROOT / "scripts", directory / "scripts")
-    names = {"python3-venv", *re.findall(r"[a-z][a-z0-9-]+", (ROOT / "Makefile").read_text())}
+    names = set(re.findall(r"[a-z][a-z0-9-]+", (ROOT / "Makefile").read_text()))
     files = {
         "Packages": format_packages(tuple(names), "Filename: none\nSize: 1"),
         "status": format_packages(present, "Status: install ok installed"),

@@ -12,16 +12,16 @@ from pathlib import Path
 import pytest
 
 from debian import release
-from debian.repository import TARGETS, write_repository
+from debian.repository import APT_DIR, POOL_DIR, write_repository
 from debian.signing import create_trial_key
 from tests.packaging.static_host import PrivateApt, serve_directory
 
 PACKAGES = (
-    ("debian12-amd64", "1.0.0"),
-    ("debian12-amd64", "1.1.0"),
-    ("debian12-arm64", "1.1.0"),
-    ("ubuntu24.04-amd64", "1.1.0"),
-    ("ubuntu26.04-amd64", "1.1.0"),
+    (f"{APT_DIR}/pool/bookworm", "0.22.0+debian12", "amd64"),
+    (f"{APT_DIR}/pool/noble", "0.22.0+ubuntu24.04", "amd64"),
+    (POOL_DIR, "0.23.0", "amd64"),
+    (POOL_DIR, "1.1.0", "amd64"),
+    (POOL_DIR, "1.1.0", "arm64"),
 )
 
 
@@ -30,17 +30,16 @@ def signed_site(tmp_path_factory: pytest.TempPathFactory) -> Path:
     site, staging = tmp_path_factory.mktemp("site"), tmp_path_factory.mktemp("package")
     (staging / "DEBIAN").mkdir()
     (staging / "DEBIAN").chmod(0o755)
-    for target, version in PACKAGES:
-        distribution, architecture = TARGETS[target]
+    for pool, version, architecture in PACKAGES:
         (staging / "DEBIAN/control").write_text(
-            f"Package: mill\nVersion: {version}{distribution.version_suffix}\n"
+            f"Package: mill\nVersion: {version}\n"
             f"Architecture: {architecture}\nMaintainer: test\nDescription: empty\n"
         )
-        distribution.pool_dir(site).mkdir(parents=True, exist_ok=True)
-        build = ["dpkg-deb", "-Zzstd", "--build", staging, distribution.pool_dir(site)]
+        (site / pool).mkdir(parents=True, exist_ok=True)
+        build = ["dpkg-deb", "-Zzstd", "--build", staging, site / pool]
         subprocess.run(build, check=True, capture_output=True)
     with create_trial_key() as key:
-        assert write_repository(site, "http://127.0.0.1", key) == list(dict(PACKAGES))
+        assert write_repository(site, "http://127.0.0.1", key) == ["amd64", "arm64"]
         release.write_checksums(site, key)
     return site
 
@@ -56,31 +55,79 @@ def url(site: Path) -> Iterator[str]:
         yield address
 
 
-def create_apt(site: Path, url: str, target: str = "debian12-amd64", key: str = "") -> PrivateApt:
-    distribution, architecture = TARGETS[target]
+def create_apt(
+    site: Path, url: str, suite: str = "bookworm", architecture: str = "amd64", key: str = ""
+) -> PrivateApt:
     key = key or (site / "mill.asc").read_text()
-    return PrivateApt(site.with_name("apt"), url, distribution.suite, architecture, key)
+    return PrivateApt(site.with_name("apt"), url, suite, architecture, key)
+
+
+def run_install_script(site: Path, system: str, architecture: str, version: str) -> str:
+    """Run the script on an invented system, up to its call of apt, and return the output."""
+    root = site.with_name("root")
+    (root / "etc").mkdir(parents=True)
+    name, _, release = system.partition(" ")
+    (root / "etc/os-release").write_text(f"ID={name}\nVERSION_ID={release}\n")
+    programs = {
+        "id": "echo 0",
+        "dpkg": f'[ $# = 1 ] && echo {architecture} || exec /usr/bin/dpkg "$@"',
+        "dpkg-query": "",
+        "apt-mark": "",
+        "apt-get": f'grep Suites {root}/etc/apt/sources.list.d/mill.sources; echo "$@"',
+    }
+    for program, script in programs.items():
+        (root / program).write_text(f"#!/bin/sh\n{script}\n")
+        (root / program).chmod(0o755)
+    return subprocess.run(
+        ["sh", "-c", (site / "install.sh").read_text().replace("/etc/", f"{root}/etc/")],
+        env={"PATH": f"{root}:/usr/bin:/bin", "MILL_VERSION": version},
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+        check=False,
+    ).stdout
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("target", "package", "expected"),
+    ("system", "architecture", "version", "suite", "expected"),
     [
-        ("debian12-amd64", "mill=1.0.0+debian12", "mill_1.0.0+debian12_amd64.deb"),
-        ("debian12-arm64", "mill", "mill_1.1.0+debian12_arm64.deb"),
-        ("ubuntu24.04-amd64", "mill", "mill_1.1.0+ubuntu24.04_amd64.deb"),
-        ("ubuntu26.04-amd64", "mill", "mill_1.1.0+ubuntu26.04_amd64.deb"),
+        ("debian 12", "amd64", "0.22.0", "bookworm", "0.22.0+debian12"),
+        ("debian 12", "arm64", "", "bookworm", "1.1.0"),
+        ("debian 13", "amd64", "0.23.0", "trixie", "0.23.0"),
+        ("debian", "amd64", "", "trixie", "1.1.0"),  # testing has no VERSION_ID
+        ("ubuntu 24.04", "amd64", "0.22.0", "noble", "0.22.0+ubuntu24.04"),
+        ("ubuntu 25.10", "amd64", "", "noble", "1.1.0"),
+        ("ubuntu 26.04", "amd64", "", "resolute", "1.1.0"),
     ],
 )
-def test_apt_downloads_the_package_of_its_distribution_and_architecture(
-    site: Path, url: str, target: str, package: str, expected: str
+def test_apt_downloads_the_package_that_the_install_script_selects(
+    site: Path, url: str, system: str, architecture: str, version: str, suite: str, expected: str
 ) -> None:
-    apt = create_apt(site, url, target)
-    code, output = apt.run("update", "--error-on=any")
-    assert code == 0, output
-    code, output = apt.run("download", package)
-    assert code == 0, output
-    assert [path.name for path in apt.root.glob("*.deb")] == [expected]
+    output = run_install_script(site, system, architecture, version)
+    assert f"Suites: {suite}\n" in output
+    apt = create_apt(site, url, suite, architecture)
+    code, log = apt.run("update", "--error-on=any")
+    assert code == 0, log
+    code, log = apt.run("download", output.split()[-1])
+    assert code == 0, log
+    assert [path.name for path in apt.root.glob("*.deb")] == [f"mill_{expected}_{architecture}.deb"]
+
+
+@pytest.mark.parametrize(
+    ("system", "architecture"),
+    [
+        ("debian 11", "amd64"),
+        ("ubuntu 22.04", "amd64"),
+        ("kali 2027", "amd64"),
+        ("debian 12", "i386"),
+    ],
+)
+def test_install_script_refuses_an_unsupported_system_before_it_changes_it(
+    site: Path, system: str, architecture: str
+) -> None:
+    assert "there is no package of mill" in run_install_script(site, system, architecture, "")
+    assert not site.with_name("root").joinpath("etc/apt").exists()
 
 
 @pytest.mark.slow
@@ -96,7 +143,7 @@ def test_apt_refuses_repository_signed_with_another_key(site: Path, url: str) ->
     [
         ("dists/bookworm/InRelease", "is not signed"),
         ("dists/bookworm/main/binary-amd64/Packages*", "Hash Sum mismatch"),
-        ("pool/bookworm/*_amd64.deb", "Hash Sum mismatch"),
+        ("pool/main/*_amd64.deb", "Hash Sum mismatch"),
     ],
 )
 def test_apt_and_checksums_refuse_an_altered_file(
@@ -125,7 +172,7 @@ def test_apt_and_checksums_refuse_an_altered_file(
         (["--url", "packages.example.com", "--key", "ABCD"], "invalid URL"),
         (["--url", "https://example.com/$(id)", "--key", "ABCD"], "invalid URL"),
         (["--url", "https://example.com", "--key", "ABCD"], "cannot find the signing key"),
-        (["--targets", "debian11-amd64"], "unknown target debian11-amd64"),
+        (["--architectures", "armhf"], "unknown architecture armhf"),
         (["--out", "."], "neither an empty directory nor a release"),
     ],
 )

@@ -21,9 +21,12 @@ from pathlib import Path
 
 import yaml
 
-from debian.build import INSTALL_DIR, ROOT, PackageOptions, build_deb, install_support_files
-from debian.repository import DISTRIBUTIONS, write_repository
+from debian.build import build_deb, install_support_files
+from debian.repository import POOL_DIR, write_repository
+from debian.runtime import PREFIX
 from debian.signing import create_trial_key
+from debian.tools import ROOT
+from reconciler.buildkitd.compiler import HOST_ARCHITECTURE
 from tests.vm.boxes import SystemdBox, box_skip_reason, create_boxes
 from tests.vm.mill import node_statuses
 
@@ -70,19 +73,14 @@ def main() -> int:
 
 def write_linked_release(site: Path, staging_dir: Path) -> None:
     """Write a repository with a package for this host that runs the checkout."""
-    (staging_dir / INSTALL_DIR / "bin").mkdir(parents=True)
+    programs = staging_dir / PREFIX.relative_to("/") / "bin"
+    programs.mkdir(parents=True)
     for program in ("python3", "mill"):
-        path = staging_dir / INSTALL_DIR / "bin" / program
+        path = programs / program
         path.write_text(f'#!/bin/sh\nexec {shlex.quote(f"{ROOT}/.venv/bin/{program}")} "$@"\n')
         path.chmod(0o755)
     install_support_files(staging_dir)
-    python_version = f"{sys.version_info.major}.{sys.version_info.minor}"
-    (distribution,) = (d for d in DISTRIBUTIONS if d.python_version == python_version)
-    architecture = subprocess.check_output(["dpkg", "--print-architecture"], text=True).strip()
-    options = PackageOptions(
-        architecture, python_version, distribution.glibc_minor, distribution.version_suffix
-    )
-    build_deb(staging_dir, options, distribution.pool_dir(site) / f"mill_0_{architecture}.deb")
+    build_deb(staging_dir, HOST_ARCHITECTURE, site / POOL_DIR / f"mill_0_{HOST_ARCHITECTURE}.deb")
     with create_trial_key() as key:
         write_repository(site, URL, key)
 

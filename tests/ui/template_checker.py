@@ -6,7 +6,9 @@ branches, and each macro with the arguments of each call. It does not check for 
 
 from __future__ import annotations
 
+import ast
 import inspect
+import textwrap
 from collections.abc import Callable, Iterable
 from functools import cache
 from types import NoneType, UnionType
@@ -32,15 +34,25 @@ class _Macro(NamedTuple):
     template: str
 
 
+def _read_function_hints(function: Any) -> dict[str, Any]:
+    """Return a function's annotations from its source, because mill's bytecode omits them."""
+    (node,) = ast.parse(textwrap.dedent(inspect.getsource(function))).body
+    arguments = (*node.args.args, *node.args.kwonlyargs)
+    hints = {argument.arg: argument.annotation for argument in arguments} | {"return": node.returns}
+    return {
+        name: eval(ast.unparse(hint), function.__globals__) for name, hint in hints.items() if hint
+    }
+
+
 @cache
 def get_attribute_types(kind: type) -> dict[str, Any]:
     """Return the annotation of each field, property and method of a class."""
     hints = dict.fromkeys(dir(kind), object)
     for name, member in inspect.getmembers(kind):
         if isinstance(member, property) and kind is not LoopContext:
-            hints[name] = get_type_hints(member.fget)["return"]
+            hints[name] = _read_function_hints(member.fget)["return"]
     if issubclass(kind, Exception):
-        hints |= get_type_hints(kind.__init__) | {"what": str}
+        hints |= _read_function_hints(kind.__init__) | {"what": str}
     return hints | (get_type_hints(kind) if kind is not LoopContext else {"index0": int})
 
 

@@ -110,7 +110,7 @@ def _prepare_image(image: Path, architecture: str) -> None:
     script = f"""
         git archive {EARLIER_RELEASE} | tar -x -C "$2"
         (cd "$2" && "$1" -m debian.build {architecture})
-        "$1" -m debian.release --targets debian12-{architecture} --out "$3/srv/release"
+        "$1" -m debian.release --architectures {architecture} --out "$3/srv/release"
     """
     with subprocess.Popen(
         ["sh", "-ec", script, "sh", sys.executable, earlier, extra_files], cwd=ROOT
