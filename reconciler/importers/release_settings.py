@@ -15,6 +15,10 @@ _SCHEDULER_COMMAND_RE = re.compile(
 _SCHEDULER_NAME_RE = re.compile(r"(?i)(.*[-_]|celery)?(beat|clock|cron|scheduler)")
 """The conventional names of a process that fires a schedule."""
 _CELERY_BEAT_RE = re.compile(r"\bcelery\b[^;&|]*\s(beat|--beat|-B)(?![\w.-])")
+_ENQUEUING_SCHEDULER_RE = re.compile(
+    r"\bcelery\b(?!.*\sworker\b).*\sbeat\b"
+    r"|\b(celery-?beat|rq cron|rqscheduler|resque[:-]scheduler)\b"
+)
 SCRIPT_RUNNER_RE = re.compile(r"(?<![\w./-])(npm|npx|pnpm|yarn)(?![\w./-])")
 SIGNAL_GUIDE = "docs/guides/workers.md"
 
@@ -22,6 +26,11 @@ SIGNAL_GUIDE = "docs/guides/workers.md"
 def keeps_schedule_in_file(command: str) -> bool:
     """Return True if a command runs Celery beat, and names no other store for its last runs."""
     return bool(_CELERY_BEAT_RE.search(command)) and not re.search(r"\s(-S|--scheduler)", command)
+
+
+def only_enqueues_jobs(command: str) -> bool:
+    """Return True for a scheduler that leaves the jobs themselves to workers."""
+    return bool(_ENQUEUING_SCHEDULER_RE.search(command))
 
 
 def is_scheduler_name(name: str) -> bool:

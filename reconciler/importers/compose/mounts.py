@@ -148,7 +148,7 @@ def mark_shared_volumes(services: list[ImportedService]) -> None:
                 block.add_comment(
                     "Updates stop the old container before starting the new one, because "
                     "both would write to this volume. If that is safe, as with uploads, set "
-                    "shared = true"
+                    'shared = true here, and strategy = "surge" in the service'
                 )
 
 

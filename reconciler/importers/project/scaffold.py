@@ -84,7 +84,7 @@ from reconciler.importers.project.storage import (
     plan_storage,
     uses_sqlite,
 )
-from reconciler.importers.release_settings import mark_scheduler
+from reconciler.importers.release_settings import mark_scheduler, only_enqueues_jobs
 from reconciler.language.project_settings import ProjectSettings
 from reconciler.language.spec import ServiceSpec
 
@@ -235,14 +235,14 @@ class _ScaffoldBuilder:
         self._todos += todos
         blocks = [self._create_web_service(processes.pop("web", ""))]
         is_routed = any(block.kind == "route" for block in blocks[0].blocks)
-        # A service with a volume is recreated, and so cannot be watched.
-        if is_routed and self._runs_model and not storage.mounts:
+        # A service with other data than uploads is recreated, and so cannot be watched.
+        if is_routed and self._runs_model and (storage.has_only_uploads or not storage.mounts):
             health = next(block for block in blocks[0].blocks if block.kind == "health")
             add_longer_watch(blocks[0], health)
         start_steps = self._create_start_steps()
         blocks += [self._create_process(*process) for process in processes.items()]
         blocks += [self._create_stopped_process(*process) for process in stopped.items()]
-        self._add_shared_settings(blocks, storage.mounts)
+        self._add_shared_settings(blocks, storage)
         if self._is_migrated_at_start and "release" not in processes:
             for worker in blocks[1:]:
                 worker.attributes["depends_on"] = [*self._databases.services, self._name]
@@ -687,9 +687,9 @@ class _ScaffoldBuilder:
             block.attributes["dockerfile"] = self._app.dockerfile_name
         return block
 
-    def _add_shared_settings(self, blocks: list[ManifestOutputBlock], mounts: list[str]) -> None:
+    def _add_shared_settings(self, blocks: list[ManifestOutputBlock], storage: StoragePlan) -> None:
         """Give each process of the app the same environment, dependencies and volumes."""
-        volumes = {path: self._reserve_name(path.rpartition("/")[2]) for path in mounts}
+        volumes = {path: self._reserve_name(path.rpartition("/")[2]) for path in storage.mounts}
         for block in blocks:
             if self._app.needs_init:
                 block.attributes["init"] = True
@@ -701,8 +701,18 @@ class _ScaffoldBuilder:
                 for variable, _, reason in self._checklist.defaults:
                     env.add_comment(reason, variable)
                 block.blocks.insert(0, env)
+            if storage.has_only_uploads and block.attributes.get("singleton"):
+                # A writer that stops first would turn off the watch of the whole release.
+                if only_enqueues_jobs(str(block.attributes.get("command"))):
+                    continue
+            elif storage.has_only_uploads and block.kind == "service":
+                block.attributes["strategy"] = "surge"
+                block.add_comment(
+                    "Two versions may share uploads. Remove this if a volume gets a database.",
+                    "strategy",
+                )
             for path, name in volumes.items():
                 volume = ManifestOutputBlock("volume", name, {"path": path, "size": "10Gi"})
-                if len(blocks) > 1:
+                if len(blocks) > 1 or storage.has_only_uploads:
                     volume.attributes["shared"] = True
                 block.blocks.append(volume)

@@ -64,6 +64,7 @@ class StoragePlan(msgspec.Struct):
     """
 
     mounts: list[str] = msgspec.field(default_factory=list)
+    has_only_uploads: bool = False
     env: dict[str, str] = msgspec.field(default_factory=dict)
     steps: list[str] = msgspec.field(default_factory=list)
     assumptions: list[str] = msgspec.field(default_factory=list)
@@ -111,9 +112,12 @@ def plan_storage(project: StorageProject, *, keep_sqlite: bool) -> StoragePlan:
             "the app uses SQLite, but the place of its file is unknown, or cannot be a volume. "
             f"Make the app open it in {DATA_DIR}, or each deploy loses the database."
         )
+    has_sqlite = bool(plan.mounts)
+    uploads = []
     for path in _find_upload_directories(project):
         if mount := _find_mount(project, path):
             plan.add_mount(mount)
+            uploads.append(mount)
         else:
             plan.todos.append("add a volume for the app's uploads, or each deploy loses them.")
     if packages := sorted(project.dependencies & _UPLOAD_PACKAGES):
@@ -124,7 +128,21 @@ def plan_storage(project: StorageProject, *, keep_sqlite: bool) -> StoragePlan:
         for path in re.findall(r"(?<![\w$}])/[\w./-]*\w", line):
             if path != project.workdir:
                 plan.add_mount(path)
+    if uploads and not has_sqlite and {*plan.mounts} <= {*uploads}:
+        plan.has_only_uploads = not _may_keep_sqlite_in(project, uploads)
     return plan
+
+
+def _may_keep_sqlite_in(project: StorageProject, mounts: list[str]) -> bool:
+    """Return True if an app with a database server may have an SQLite file in `mounts` too, as
+    Rails has for its queue and its cache.
+    """
+    if "rails" in project.dependencies:
+        production = _production_section(_read_rails_database_settings(project))
+        return uses_sqlite(project) or "sqlite" in production
+    paths = [path for _, path in _find_sqlite_files(project)]
+    paths += [url["path"] for _, url in _find_sqlite_variables(project)]
+    return any(is_in_any(posixpath.join(project.workdir, path), mounts) for path in paths)
 
 
 def _keep_sqlite(project: StorageProject, plan: StoragePlan) -> bool:
@@ -229,16 +247,32 @@ def _resolve_joined_path(source: str, code: str, expression: str) -> str:
     match = re.search(rf"(\w+|process\.cwd\(\)){_JOINED_PARTS_PATTERN}[\s),]*$", expression)
     if not match or not match[2]:
         return ""
-    definition = re.search(rf"(?m)^{re.escape(match[1])} *=(.*__file__.*)", code)
+    levels = _count_levels_above_file(code, match[1])
     if match[1] == "process.cwd()":
         base = "."
     elif match[1] == "__dirname" and source.endswith("js"):
         base = posixpath.dirname(source)
-    elif definition and not re.search(r"""["'\[]""", definition[1]):
-        base = source + "/.." * len(re.findall(r"\.parent\b|dirname\(", definition[1]))
+    elif levels is not None:
+        base = source + "/.." * levels
     else:
         return ""
     return posixpath.normpath(posixpath.join(base, *re.findall(r"""["'](.+?)["']""", match[2])))
+
+
+def _count_levels_above_file(code: str, name: str) -> int | None:
+    """Return how far above `__file__` a variable points, or None if that is unknown.
+
+    It may be defined through others, as in Wagtail's `BASE_DIR = PROJECT_DIR.parent`.
+    """
+    definition = re.search(rf"(?m)^{re.escape(name)} *=(.*)", code)
+    if definition is None or re.search(r"""["'\[]""", definition[1]):
+        return None
+    levels = len(re.findall(r"\.parent\b|dirname\(", definition[1]))
+    if "__file__" in definition[1]:
+        return levels
+    other = re.search(r"\b[A-Z][A-Z_]+\b", definition[1])
+    below = _count_levels_above_file(code[: definition.start()], other[0]) if other else None
+    return None if below is None else below + levels
 
 
 def _keep_file(project: StorageProject, plan: StoragePlan, path: str) -> bool:
