@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass
+from typing import get_args
 
 import pytest
 
 from reconciler.fsm import commands as c
-from reconciler.fsm.state_records import ReleaseGates
+from reconciler.fsm.state_records import ForgeKind, ReleaseGates
 from reconciler.git.forges import check_poller
 from reconciler.git.forges.check_matching import (
     MANUAL_RANK,
@@ -234,12 +236,85 @@ async def test_failed_job_blocks_while_later_runs_skip_it(
     await shop.expect_deploys(head)
 
 
+BAD_BACK = {"front": "filtered", "back": "failure", "test": "skipped"}
+ONLY_FRONT = {"front": "success", "back": "filtered", "test": "success"}
+ONLY_BACK = {"front": "filtered", "back": "success", "test": "success"}
+HISTORIES = {
+    "a failure": ([BAD_BACK, ONLY_FRONT], "back .* failed"),
+    "a failure, two commits ago": ([BAD_BACK, ONLY_FRONT, ONLY_FRONT], "back .* failed"),
+    "a failure, then another's": (
+        [BAD_BACK, ONLY_FRONT | {"front": "failure", "test": "skipped"}, ONLY_FRONT],
+        "back .* failed",
+    ),
+    "a running job": ([BAD_BACK | {"back": "pending", "test": "pending"}, ONLY_FRONT], "pending"),
+    "a required job that waits": ([ONLY_FRONT | {"test": "waiting"}], "test is pending"),
+    "a fix": ([BAD_BACK, ONLY_BACK], ""),
+    "a fix in a failed run": (
+        [BAD_BACK, ONLY_BACK | {"front": "failure", "test": "skipped"}, ONLY_FRONT],
+        "",
+    ),
+    "a job that passed beside a failure": ([BAD_BACK | {"front": "success"}, ONLY_BACK], ""),
+}
+"""The jobs of each commit, and why the gate `test` stops the last one."""
+
+
 @pytest.mark.slow
-@AT_BOTH_FORGES
-async def test_job_that_passed_in_a_failed_run_may_be_skipped_afterwards(shop: Monorepo):
-    await set_gates(shop.leader, ReleaseGates(checks=("test",)))
-    shop.push_jobs(front="success", back="failure", test="failure")
-    await shop.expect_deploys(shop.push_jobs(front="skipped", back="success", test="success"))
+@pytest.mark.parametrize("shop", [kind for kind in get_args(ForgeKind) if kind], indirect=True)
+@pytest.mark.parametrize(("runs", "reason"), HISTORIES.values(), ids=HISTORIES)
+async def test_history_has_the_same_verdict_at_each_forge(shop: Monorepo, runs, reason):
+    for jobs in runs[:-1]:
+        shop.forge.report_jobs(shop.commit(), "api", jobs)
+    head = shop.push_jobs(**runs[-1])
+    if reason:
+        await wait_until_gated(shop.leader, head, reason.rpartition(" ")[2])
+        assert re.search(reason, shop.leader.app_source.reason)
+        assert shop.leader.executor.requested_commits == [shop.first]
+    else:
+        await shop.expect_deploys(head)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("shop", ["github", "gitea"], indirect=True)
+async def test_workflow_is_pending_between_two_of_its_jobs(shop: Monorepo):
+    await set_gates(shop.leader, ReleaseGates(checks=("api",)))
+    head = shop.push_jobs(build="success", test="waiting")
+    await wait_until_gated(shop.leader, head, "api is pending")
+
+
+PIPELINE = {
+    "ci/main.yml": "include: [{local: /ci/apps/*.yml}]\nchild: {trigger: {include: child.yml}}",
+    "ci/apps/back.yml": "back: {script: [!reference [.a, b]], rules: [{changes: [back.yml]}]}",
+    "child.yml": "",
+    "back.yml": "",
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("shop", ["gitlab"], indirect=True)
+@pytest.mark.parametrize("changed", ["ci/main.yml", "ci/apps/back.yml", "child.yml"])
+async def test_absent_job_blocks_until_the_pipelines_definition_changes(shop: Monorepo, changed):
+    shop.forge.pipeline_file = "ci/main.yml"
+    shop.repository.commit(PIPELINE)
+    bad = shop.push_jobs(**BAD_BACK, lint="allowed")
+    for back in ("filtered", "manual"):
+        shop.repository.commit({"back.yml": back})
+        head = shop.push_jobs(**ONLY_FRONT | {"back": back})
+        await wait_until_gated(shop.leader, head, f"{bad[:7]} failed")
+        assert "lint" not in shop.leader.app_source.reason
+    shop.repository.commit({changed: PIPELINE[changed] + "\n# edited"})
+    await shop.expect_deploys(shop.push_jobs(**ONLY_FRONT))
+
+
+def test_job_of_a_child_pipeline_does_not_stand_for_that_of_another():
+    def report(child: str, outcome: str) -> CheckReport:
+        check = ReportedCheck(("test",), outcome, PUSH_RANK, True, scopes=(child,), workflow="ci")
+        return CheckReport([check], [], pipeline_file="ci")
+
+    for child, blocks in (("web", True), ("api", False)):
+        tracker = SkippedJobTracker()
+        tracker.add(report(child, "passed"), {"ci": "passed"})
+        jobs = tracker.list_last_results(report("api", "failed"), is_absence_a_skip=True)
+        assert bool(jobs) == blocks
 
 
 @pytest.mark.slow

@@ -26,7 +26,8 @@ class FakeForge(ThreadingHTTPServer):
     `redirect_origin`: the server that the redirect points to.
     `token`: the only token that may set statuses, or "" for any.
     `kind`: the forge whose format the lists have; `page_size` is the most that it returns at once.
-    `workflow_runs`, `jobs`: GitHub Actions records by commit, and by run id.
+    `workflow_runs`, `jobs`: runs or pipelines by commit, and their jobs by id.
+    `pipeline_file`: a GitLab project's `ci_config_path`.
     `read_error`: the status and headers of every GET whose path contains `read_error_path`.
     `ci`: if set, the source of all lists. `resources`: other responses, by the end of their path.
     `reads`: the path of each GET; `not_modified` counts those whose ETag matched.
@@ -44,6 +45,7 @@ class FakeForge(ThreadingHTTPServer):
         self.token = ""
         self.kind = "github"
         self.page_size = 100
+        self.pipeline_file = ""
         self.checks: list[tuple[str, str, str]] = []
         self.workflow_runs: dict[str, list[dict[str, object]]] = {}
         self.jobs: dict[int, list[dict[str, object]]] = {}
@@ -70,8 +72,17 @@ class FakeForge(ThreadingHTTPServer):
         self.report_jobs(commit, name, {job: state})
 
     def report_jobs(self, commit: str, name: str, jobs: Mapping[str, str]) -> None:
-        """Add the run of a workflow, for a push to main. `jobs` has the state of each job."""
+        """Add the run of a workflow, for a push to main. `jobs` has the state of each job.
+
+        A path filter has ruled out a `filtered` job, and a `waiting` one needs other jobs first.
+        """
         number = len(self.jobs) + 1
+        if self.kind == "gitlab":
+            self._report_pipeline(commit, number, jobs)
+            return
+        with_status = [job for job, state in jobs.items() if state != "waiting"]
+        aliases = {"filtered": "skipped", "waiting": "pending"}
+        jobs = {job: aliases.get(state, state) for job, state in jobs.items()}
         link = f"/actions/runs/{number}"
 
         def describe(state: str) -> dict[str, object]:
@@ -97,7 +108,21 @@ class FakeForge(ThreadingHTTPServer):
                     "target_url": link,
                 }
                 for job, state in jobs.items()
+                if job in with_status
             )
+
+    def _report_pipeline(self, commit: str, number: int, jobs: Mapping[str, str]) -> None:
+        """Add a pipeline as GitLab does. An `allowed` job has failed with `allow_failure`."""
+        states = {"failure": "failed", "allowed": "failed", "waiting": "created"}
+        self.jobs[number] = [
+            {"id": number, "name": job, "status": states.get(state, state), "ref": "main"}
+            | {"pipeline_id": number, "allow_failure": state == "allowed"}
+            for job, state in jobs.items()
+            if state != "filtered"
+        ]
+        self.job_statuses.setdefault(commit, []).extend(self.jobs[number])
+        pipeline = {"id": number, "ref": "main", "sha": commit, "source": "push"}
+        self.workflow_runs.setdefault(commit, []).append(pipeline | {"status": "running"})
 
     def list_statuses(self, commit: str) -> list[dict[str, object]]:
         """Return a commit's statuses. GitLab lists the oldest first, and the others the newest."""
@@ -163,6 +188,10 @@ class _Handler(BaseHTTPRequestHandler):
             self._respond_with_page(forge, forge.list_statuses(match[1]), query)
         elif match := re.search(r"/actions/runs/(\d+)/jobs$", url.path):
             self._respond_with_page(forge, forge.jobs.get(int(match[1]), []), query, "jobs")
+        elif url.path.endswith("/pipelines"):
+            self._respond_with_page(forge, forge.workflow_runs.get(query["sha"], []), query)
+        elif re.search(r"/projects/[^/]+$", url.path):
+            self._respond(200, json.dumps({"ci_config_path": forge.pipeline_file}).encode())
         elif url.path.endswith("/actions/runs"):
             runs = forge.workflow_runs.get(query["head_sha"], [])
             runs = [run for run in runs if query.get("event") in (None, run.get("event", "push"))]

@@ -152,6 +152,8 @@ class SimulatedCi:
             for job in run.jobs if run.event in ("push", "pull_request") else ():
                 if any(row["change"] == (job.id, job.state) for row in self.statuses):
                     continue
+                if job.state == "blocked" and self.flavour == "gitea" and run.attempt == 1:
+                    continue  # the newest versions report a job only once its needs have ended
                 state = job.state if job.state in ENDED else "pending"
                 if state == "skipped" and self.flavour == "old-gitea":
                     state = "success"

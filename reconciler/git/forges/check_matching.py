@@ -59,7 +59,8 @@ class ReportedCheck(msgspec.Struct, frozen=True):
     - `rank`: None if it ran for another ref or event.
     - `groups`: names that mean several jobs, of which some may be skipped by a condition.
     - `scopes`: for a job, the names of its workflow or trigger job, as in `ci.yml/test`.
-    - `workflow`: at GitHub and Gitea, its workflow's file name or, if that is unknown, its name.
+    - `workflow`: its workflow's file name or, if that is unknown, its name. GitLab has only one.
+    - `is_optional`: the forge lets it fail.
     """
 
     names: tuple[str, ...]
@@ -69,6 +70,7 @@ class ReportedCheck(msgspec.Struct, frozen=True):
     groups: tuple[str, ...] = ()
     scopes: tuple[str, ...] = ()
     workflow: str = ""
+    is_optional: bool = False
 
     def matches(self, name: str) -> bool:
         """Return True if a required name refers to this check, with or without a scope."""
@@ -105,6 +107,8 @@ class CheckReport(NamedTuple):
     """A listed run shows that the commit was the head of a push to the followed branch or tag."""
     runs: frozenset[str] | None = None
     """Identifies the runs, if the forge creates those of one push one after another."""
+    pipeline_file: str = ""
+    """At GitLab, the file that defines the pipeline. Its runs omit the jobs that a filter skips."""
 
 
 def parse_outcome(state: str | None) -> CheckOutcome:

@@ -169,14 +169,18 @@ async def read_gitea_checks(
             "to the repository's owner: use the owner's token, or upgrade to 1.26"
         )
     for rank, run in counted:
-        if are_statuses_shared or run.trigger != "push":
-            scopes = (titles.get(run.file_name, ""), run.file_name)
-            outcomes = await _read_job_outcomes(api, run, push_statuses[run.file_name])
-            checks += [
-                _build_job_check(job, outcome, rank, scopes, run.trigger)
-                for job, outcome in outcomes
-                if (run.file_name, job) not in replaced
-            ]
+        scopes = (titles.get(run.file_name, ""), run.file_name)
+        known = push_statuses[run.file_name]
+        checks += [
+            _build_job_check(job, outcome, rank, scopes, run.trigger)
+            for job, outcome in await _read_jobs_without_status(
+                api, run, known, are_statuses_shared
+            )
+            if (run.file_name, job) not in replaced
+        ]
+        if run.outcome == "pending":
+            names = tuple(filter(None, scopes))
+            checks.append(ReportedCheck(names, "pending", rank, workflow=run.file_name))
     was_pushed = any(run.ref == ref.name for run in pushes)
     # Only the statuses' links show the runs of a version that lists none.
     linked_runs = (f"number {_find_run_number(status.target_url)}" for status in statuses)
@@ -191,6 +195,18 @@ def _build_job_check(
     groups = (*filter(None, scopes), *list_calling_jobs(job))
     names = (*list_job_names(job), context)
     return ReportedCheck(names, outcome, rank, True, groups, scopes, scopes[-1] or "without a name")
+
+
+async def _read_jobs_without_status(
+    api: ForgeApi, run: _Run, statuses: dict[str, list[_Status]], are_statuses_shared: bool
+) -> list[tuple[str, CheckOutcome]]:
+    """Return the jobs of a run whose outcome the statuses do not show."""
+    if are_statuses_shared or run.trigger != "push":
+        return await _read_job_outcomes(api, run, statuses)
+    if run.outcome not in ("pending", "failed"):
+        return []
+    # Since Gitea 28, a job has no status while it waits for those that it needs.
+    return [job for job in await _read_job_outcomes(api, run, {}) if job[0] not in statuses]
 
 
 async def _read_job_outcomes(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 
 import msgspec
+from msgspec.structs import replace
 
 from reconciler.git.forges.check_matching import (
     SCHEDULE_RANK,
@@ -17,10 +18,15 @@ from reconciler.git.forges.check_matching import (
 from reconciler.git.forges.commit_status_reporter import OWN_STATUS_PREFIX
 from reconciler.git.forges.forge_api import ForgeApi, ForgeRequestError
 
+PIPELINE_FILE = ".gitlab-ci.yml"
 MAX_CHILD_PIPELINES = 50
 """Each one costs two requests."""
 _PARALLEL_SUFFIX_RE = re.compile(r"( \d+/\d+|: \[.*\])$")
 """Parallel jobs are named `test 1/3` or `test: [3.12]`."""
+
+
+class _Project(msgspec.Struct):
+    ci_config_path: str | None = None
 
 
 class _Pipeline(msgspec.Struct):
@@ -40,11 +46,23 @@ class _Job(msgspec.Struct):
     status: str = ""
     ref: str | None = None
     pipeline_id: int | None = None
+    allow_failure: bool | None = None
     downstream_pipeline: _Pipeline | None = None
 
     @property
     def names(self) -> tuple[str, ...]:
         return self.name, _PARALLEL_SUFFIX_RE.sub("", self.name)
+
+    def to_check(self, state: str, rank: int | None, workflow: str, *scopes: str) -> ReportedCheck:
+        return ReportedCheck(
+            self.names,
+            parse_outcome(state),
+            rank,
+            is_job=True,
+            scopes=scopes,
+            workflow=workflow,
+            is_optional=bool(self.allow_failure),
+        )
 
 
 async def read_gitlab_checks(api: ForgeApi, commit: str, ref: FollowedRef) -> CheckReport:
@@ -69,10 +87,9 @@ async def read_gitlab_checks(api: ForgeApi, commit: str, ref: FollowedRef) -> Ch
         if rank is not None and listed and not job.pipeline_id:
             rank += SCHEDULE_RANK + 1  # older versions name no pipeline; see `needs_jobs`
         newest[job.name, rank, job.ref] = job
-    report.checks.extend(
-        ReportedCheck(job.names, parse_outcome(job.status), rank, is_job=True)
-        for (_, rank, _), job in newest.items()
-    )
+    for (_, rank, _), job in newest.items():
+        is_external = not job.pipeline_id or pipelines[job.pipeline_id].source == "external"
+        report.checks.append(job.to_check(job.status, rank, "" if is_external else PIPELINE_FILE))
     counted = {
         (rank, pipeline.ref): pipeline
         for number, pipeline in sorted(pipelines.items())
@@ -81,7 +98,32 @@ async def read_gitlab_checks(api: ForgeApi, commit: str, ref: FollowedRef) -> Ch
     for (rank, _), pipeline in counted.items():
         jobs = [job for job in statuses if job.pipeline_id == pipeline.id]
         await _PipelineReader(api, commit, rank, report).read(pipeline, jobs, ())
-    return report
+    if not counted:
+        return report
+    # The failure of a nightly or manual pipeline closes no gate beside that of the push.
+    best_rank = min(rank for rank, _ in counted)
+    checks = [
+        check
+        if check.rank == best_rank or check.outcome == "passed"
+        else replace(check, workflow="")
+        for check in report.checks
+    ]
+    unlisted = [
+        jobs._replace(workflow=PIPELINE_FILE)
+        if jobs.rank == best_rank and not jobs.only_scoped
+        else jobs
+        for jobs in report.unlisted
+    ]
+    project = None
+    if any(check.workflow and check.outcome == "failed" for check in checks):
+        project = await api.read_optional_object("", _Project)
+    return CheckReport(
+        checks,
+        unlisted,
+        lists_workflows=True,
+        was_pushed_to_ref=any((item.source, item.ref) == ("push", ref.name) for item in listed),
+        pipeline_file=(project and project.ci_config_path) or PIPELINE_FILE,
+    )
 
 
 class _PipelineReader:
@@ -137,9 +179,7 @@ class _PipelineReader:
         return await self._api.read_list(f"{path}/trigger_jobs", _Job)
 
     def _add_result(self, job: _Job, state: str, scopes: tuple[str, ...]) -> None:
-        self._report.checks.append(
-            ReportedCheck(job.names, parse_outcome(state), self._rank, is_job=True, scopes=scopes)
-        )
+        self._report.checks.append(job.to_check(state, self._rank, PIPELINE_FILE, *scopes))
 
     def _add_missing_child(self, bridge: _Job, jobs: list[_Job], scopes: tuple[str, ...]) -> None:
         """Record that a trigger job has created no pipeline, unless it was not meant to."""

@@ -35,34 +35,47 @@ class SkippedJobTracker:
         """Record a commit's runs. `outcomes` are those of each workflow's required checks."""
         for workflow, outcome in outcomes.items():
             jobs = [job for job in _iter_jobs(report) if job.workflow == workflow]
-            started = frozenset(job.names[0] for job in jobs if job.outcome != "skipped")
+            started = frozenset(_name_job(job, report) for job in jobs if _has_started(job))
             skipped = tuple(
                 pattern
                 for job in jobs
-                if job.outcome == "skipped"
-                for pattern in _build_name_patterns(job.names[0])
+                if not _has_started(job)
+                for pattern in _build_name_patterns(_name_job(job, report))
             )
             run = _LaterRun(outcome == "passed", started, skipped)
             self._runs.setdefault(workflow, []).append(run)
 
-    def list_last_results(self, report: CheckReport) -> list[ReportedCheck]:
+    def list_last_results(
+        self, report: CheckReport, *, is_absence_a_skip: bool = False
+    ) -> list[ReportedCheck]:
         """Return the jobs that an earlier commit has run, and the recorded runs have skipped."""
         return [
             job
             for job in _iter_jobs(report)
-            if job.outcome != "skipped" and self._is_skipped_since(job.workflow, job.names[0])
+            if _has_started(job)
+            and self._is_skipped_since(job.workflow, _name_job(job, report), is_absence_a_skip)
         ]
 
-    def _is_skipped_since(self, workflow: str, job: str) -> bool:
+    def _is_skipped_since(self, workflow: str, job: str, is_absence_a_skip: bool) -> bool:
         is_skipped = False
         for run in self._runs.get(workflow, ()):
             if job in run.started:
                 return False
-            if any(fnmatchcase(job, pattern) for pattern in run.skipped):
+            if is_absence_a_skip or any(fnmatchcase(job, pattern) for pattern in run.skipped):
                 is_skipped = True
             elif run.has_passed:  # a run that ended early may only have failed to list the job
                 return False
         return is_skipped
+
+
+def _has_started(job: ReportedCheck) -> bool:
+    return job.outcome not in ("skipped", "manual")
+
+
+def _name_job(job: ReportedCheck, report: CheckReport) -> str:
+    """Return a job's name within its workflow. Two child pipelines may have jobs of one name."""
+    scopes = dict.fromkeys(job.scopes) if report.pipeline_file else {}
+    return " / ".join((*scopes, job.names[0]))
 
 
 def _iter_jobs(report: CheckReport) -> Iterator[ReportedCheck]:

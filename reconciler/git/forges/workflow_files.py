@@ -51,7 +51,7 @@ class JobDefinition(NamedTuple):
 
 def may_have_workflow(paths: Sequence[str], forge_kind: str, workflow: str) -> bool:
     """Return False only if a workflow's file is known, and is not among a commit's `paths`."""
-    if not workflow.endswith((".yml", ".yaml")):
+    if forge_kind == "gitlab" or not workflow.endswith((".yml", ".yaml")):
         return True
     if forge_kind == "github":
         return f".github/workflows/{workflow}" in paths

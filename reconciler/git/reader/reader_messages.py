@@ -297,9 +297,13 @@ class ReadCommitTimes(GitQuery[CommitTimestamps], frozen=True, kw_only=True):
 
 
 class ListFiles(GitQuery[FilePaths], frozen=True, kw_only=True):
-    """List the commit's files below `directories`, without fetching them."""
+    """List the commit's files below `directories`, without fetching them.
+
+    With `pipeline`, list that file and its includes instead, each with the id of its content.
+    """
 
     directories: tuple[str, ...]
+    pipeline: str = ""
 
 
 class WriteCommit(GitQuery[BranchHead | CommitRejected], frozen=True, kw_only=True):

@@ -43,6 +43,7 @@ from reconciler.git.reader.commit_tree_reader import (
     read_tree,
 )
 from reconciler.git.reader.object_cache import GitObjectCache
+from reconciler.git.reader.pipeline_files import list_pipeline_files
 from reconciler.git.reader.reader_messages import (
     Ancestry,
     AnyGitQuery,
@@ -185,6 +186,8 @@ def _list_files(query: ListFiles, cache: GitObjectCache) -> FilePaths | Reposito
         commit = repository(sha) if sha else None
         if not isinstance(commit, Commit):
             return RepositoryUnreachable(f"the repository has no commit {query.commit}")
+        if query.pipeline:
+            return FilePaths(list_pipeline_files(repository, commit.tree, query.pipeline))
         pending = [("", commit.tree)]
         while pending:
             directory, tree = pending.pop()

@@ -145,9 +145,10 @@ class CommitHistoryReader(Protocol):
         commit: str,
         directories: tuple[str, ...],
         *,
+        pipeline: str = "",
         credentials: GitCredentials | None = None,
     ) -> tuple[str, ...] | RepositoryUnreachable:
-        """Return the paths of a commit's files below some directories."""
+        """Return the paths of a commit's files below some directories: see `ListFiles`."""
         ...
 
 

@@ -13,7 +13,11 @@ from itertools import pairwise, takewhile
 from msgspec.structs import replace
 
 from reconciler.fsm.state_records import Source
-from reconciler.git.forges.check_matching import CheckOutcome, decide_workflow_outcomes
+from reconciler.git.forges.check_matching import (
+    CheckOutcome,
+    ReportedCheck,
+    decide_workflow_outcomes,
+)
 from reconciler.git.forges.check_poller import MAX_CACHED_COMMITS, CheckPoller
 from reconciler.git.forges.forge_checks import CheckResults, ChecksUnavailable, WorkflowResult
 from reconciler.git.forges.skipped_jobs import SkippedJobTracker
@@ -64,6 +68,7 @@ class WorkflowHistory:
         decided = {workflow for workflow, outcome in own.items() if outcome == "passed"}
         jobs = SkippedJobTracker()
         jobs.add(results.report, own)
+        omits_jobs = bool(results.report.pipeline_file)
         unpassed: list[WorkflowResult] = []
         for sha in commits:
             earlier = await self._checks.read(source, sha, is_newest=False)
@@ -72,26 +77,32 @@ class WorkflowHistory:
             was_pushed = earlier.report is not None and earlier.report.was_pushed_to_ref
             if sha not in first_parents and not was_pushed:
                 continue  # its results may be those of a feature branch
-            if not decided.issuperset(_decide_outcomes(earlier, results)) or (
-                earlier.report and jobs.list_last_results(earlier.report)
+            if not decided.issuperset(_decide_outcomes(earlier, results)) or _list_blocking_jobs(
+                earlier, results, jobs, is_absence_a_skip=omits_jobs
             ):
                 earlier = await read(sha)
                 if isinstance(earlier, ChecksUnavailable):
                     return earlier
             outcomes = _decide_outcomes(earlier, results)
             if earlier.report:
+                blocking = _list_blocking_jobs(earlier, results, jobs, is_absence_a_skip=omits_jobs)
+                if blocking and omits_jobs:
+                    file = earlier.report.pipeline_file
+                    definitions = [await self._list_files(source, c, file) for c in (sha, commit)]
+                    for definition in definitions:
+                        if isinstance(definition, RepositoryUnreachable):
+                            return ChecksUnavailable(definition.reason)
+                    if definitions[0] != definitions[1]:  # the jobs may have been removed
+                        blocking = _list_blocking_jobs(earlier, results, jobs)
                 unpassed += (
-                    WorkflowResult(job.workflow, sha, job.outcome, job.names[0])
-                    for job in jobs.list_last_results(earlier.report)
-                    if job.outcome in ("failed", "pending")
-                    and outcomes.get(job.workflow, "passed") != "passed"
+                    WorkflowResult(j.workflow, sha, j.outcome, j.names[0]) for j in blocking
                 )
                 jobs.add(earlier.report, outcomes)
             for workflow, outcome in sorted(outcomes.items()):
                 if workflow not in decided and outcome != "passed":
                     unpassed.append(WorkflowResult(workflow, sha, outcome))
                 decided.add(workflow)
-        paths = await self._list_workflow_files(source, commit) if unpassed else ()
+        paths = await self._list_files(source, commit) if unpassed else ()
         if isinstance(paths, RepositoryUnreachable):
             return ChecksUnavailable(paths.reason)
         remaining = (r for r in unpassed if may_have_workflow(paths, source.forge_kind, r.workflow))
@@ -143,15 +154,22 @@ class WorkflowHistory:
         )
         return _remember(self._earlier_commits, commit, commits)
 
-    async def _list_workflow_files(self, source: Source, commit: str) -> Listing:
+    async def _list_files(self, source: Source, commit: str, pipeline: str = "") -> Listing:
+        """Return a commit's workflow files, or the versions of the files of a GitLab pipeline."""
         # Not from the forge's API, whose 404 may also mean that the token lacks a permission.
-        if commit in self._workflow_files:
-            return self._workflow_files[commit]
+        key = f"{commit} {pipeline}"
+        if key in self._workflow_files:
+            return self._workflow_files[key]
         location, credentials = self._locate(source)
         paths = await self._reader.list_files(
-            location, source.branch, commit, WORKFLOW_DIRECTORIES, credentials=credentials
+            location,
+            source.branch,
+            commit,
+            WORKFLOW_DIRECTORIES,
+            pipeline=pipeline,
+            credentials=credentials,
         )
-        return _remember(self._workflow_files, commit, paths)
+        return _remember(self._workflow_files, key, paths)
 
 
 def order_earlier_commits(
@@ -173,6 +191,25 @@ def _decide_outcomes(results: CheckResults, later: CheckResults) -> dict[str, Ch
     if results.report is None or later.report is None:
         return {}
     return decide_workflow_outcomes(list(later.outcomes), results.report, later.report)
+
+
+def _list_blocking_jobs(
+    earlier: CheckResults,
+    later: CheckResults,
+    jobs: SkippedJobTracker,
+    *,
+    is_absence_a_skip: bool = False,
+) -> list[ReportedCheck]:
+    """Return the jobs that kept an earlier commit from passing, and have been skipped since."""
+    if earlier.report is None:
+        return []
+    outcomes = _decide_outcomes(earlier, later)
+    return [
+        job
+        for job in jobs.list_last_results(earlier.report, is_absence_a_skip=is_absence_a_skip)
+        if job.outcome in ("failed", "pending") and outcomes.get(job.workflow, "passed") != "passed"
+        if not job.is_optional or any(map(job.matches, later.outcomes))
+    ]
 
 
 def _remember(cache: dict[str, tuple[str, ...]], commit: str, listing: Listing) -> Listing:
