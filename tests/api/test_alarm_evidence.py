@@ -14,17 +14,24 @@ from reconciler.versioned_structs import FORMAT
 from tests.alarms.active_alarms import active_alarms
 from tests.alarms.task_runs import deploy_task, end_run, start_run
 from tests.api.cluster import WAIT_TIMEOUT_S, complete_deploy, running_cluster
+from tests.language.manifests import read_texts
 from tests.plan.cluster import make_routes, make_service, make_three_node_cluster
 from tests.ui.conftest import sign_in
 
 CAUSE = "OperationalError: (1040, 'Too <many> connections')"
+USES_SECRET = 'service "web" { image = "a:v1"; env { PASSWORD = "${secret(db)}" } }'
 NOISE = ("    at fail (error.js:1)", '"GET /missing HTTP/1.1" 404', "INFO 0 errors, none failed")
 
 
 async def test_failing_requests_show_the_last_error_line_to_its_readers() -> None:
     async with running_cluster(format=FORMAT) as cluster:
         cluster.nodes[0].deploys.routes["web"] = make_routes("shop.example.com")
-        await complete_deploy(cluster)
+        await cluster.client().put("/v1/secrets/db", json={"value": "hunter2"})
+        deploys = cluster.nodes[0].deploys
+        env = read_texts(USES_SECRET).manifest.services[0].env
+        spec = replace(deploys.spec("web"), env=env)
+        deploys.spec = lambda _name: spec
+        await complete_deploy(cluster, "service web db")
         node = cluster.nodes[0]
         (alloc,) = node.state.allocations
         episode = HttpErrorEpisode(since_ms=node.state.time_ms, requests=10, errors=9)
@@ -44,6 +51,8 @@ async def test_failing_requests_show_the_last_error_line_to_its_readers() -> Non
 
         assert await read_line() is None
         assert await read_line("started", *NOISE, " ") == NOISE[-1]
+        assert await read_line("error: wrong password hunter2") == "error: wrong password ***"
+        assert await read_line(f"error: {'.' * 490}hunter2") == f"error: {'.' * 490}***"
         assert await read_line(CAUSE, role="deploy", services=["other"]) is None
         assert await read_line("error: older", f"\x1b[31m{CAUSE}\x1b[0m", *NOISE) == CAUSE
         browser = await sign_in(cluster)

@@ -96,6 +96,19 @@ def test_script_stops_only_if_env_hides_an_outside_database(
     assert (shop / "app.env").exists() != is_hidden
 
 
+def test_only_known_settings_with_plain_values_are_no_secrets(tmp_path: Path) -> None:
+    shop = tmp_path / "shop"
+    generate(shop, PROJECT)
+    (tmp_path / "mill").symlink_to("/bin/true")
+    config = {"DJANGO_SETTINGS_MODULE": "shop.settings", "DEBUG_KEY": "a", "TZ": "${b}"}
+    assert follow_section("copy-the-config-vars", shop, **config).returncode == 0
+    assert (shop / "app.env").read_text().splitlines() == [
+        "DJANGO_SETTINGS_MODULE=shop.settings",
+        'DEBUG_KEY="${secret(shop.debug-key)}"',
+        'TZ="${secret(shop.tz)}"',
+    ]
+
+
 def test_scheduled_task_bypasses_the_entrypoint_as_the_worker_does(tmp_path: Path) -> None:
     shop = tmp_path / "shop"
     generate(shop, PROJECT | {"Dockerfile": 'FROM python\nENTRYPOINT ["serve"]\n'})

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 
 from reconciler.errors import MillError
 from reconciler.executor.agent.log_masking import list_texts_to_mask
-from reconciler.executor.rpc.messages import EncryptedSecret, StartRequest
+from reconciler.executor.rpc.messages import EncryptedSecret, StartRequest, ValuePart
 from reconciler.fsm.secret_encryption import decrypt_secret_value
 from reconciler.util.secret_masking import SecretMask, build_mask, mask_nothing
 
@@ -31,9 +31,17 @@ class ContainerSecrets:
             self.add_container(request)
 
     def add_container(self, request: StartRequest) -> None:
-        values = list(self._decrypt_secrets(request))
-        self._masks[request.alloc] = build_mask(values)
-        self.texts_masked_in_logs[request.alloc] = list_texts_to_mask(values)
+        values = dict(self._decrypt_secrets(request))
+        variables = [
+            "".join(
+                values.get(part, "") if isinstance(part, EncryptedSecret) else part.text
+                for part in variable.value
+            )
+            for variable in request.env
+            if len(variable.value) > 1 and any(map(values.get, variable.value))
+        ]
+        self._masks[request.alloc] = build_mask(values.values(), variables)
+        self.texts_masked_in_logs[request.alloc] = list_texts_to_mask(values.values(), variables)
 
     def remove_container(self, alloc: str) -> None:
         self._masks.pop(alloc, None)
@@ -43,10 +51,10 @@ class ContainerSecrets:
         """Return a container's mask, which keeps working after the container is removed."""
         return self._masks.get(alloc, mask_nothing)
 
-    def _decrypt_secrets(self, request: StartRequest) -> Iterator[str]:
+    def _decrypt_secrets(self, request: StartRequest) -> Iterator[tuple[ValuePart, str]]:
         for secret in list_container_secrets(request):
             with contextlib.suppress(MillError):  # then the container never gets the value
-                yield decrypt_secret_value(self._key, secret.name, secret)
+                yield secret, decrypt_secret_value(self._key, secret.name, secret)
 
 
 def list_container_secrets(request: StartRequest) -> set[EncryptedSecret]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from reconciler.executor.agent.logfile import MAX_LINE_BYTES
-from reconciler.util.secret_masking import MASK, list_url_passwords
+from reconciler.util.secret_masking import MASK, list_forms
 
 MIN_MASKED_CHARS = 12
 """A shorter value, such as `postgres`, would hide the log's ordinary words."""
@@ -13,13 +13,9 @@ _MASK_BYTES = MASK.encode()
 _WORD_BYTES = 4
 
 
-def list_texts_to_mask(values: Iterable[str]) -> list[bytes]:
-    """Return each secret value, its lines and its URL passwords, if they are long enough."""
-    texts = {
-        text.strip()
-        for value in values
-        for text in (value, *value.splitlines(), *list_url_passwords(value))
-    }
+def list_texts_to_mask(values: Iterable[str], variables: Iterable[str] = ()) -> list[bytes]:
+    """Return the forms of a container's secrets that are long enough: see `list_forms`."""
+    texts = {form.strip() for form in list_forms(values, variables)}
     return [
         text.encode("utf-8", "surrogatepass") for text in texts if len(text) >= MIN_MASKED_CHARS
     ]

@@ -21,6 +21,7 @@ from reconciler.api.server.endpoint_definitions import (
     RequestContext,
     ServerContext,
 )
+from reconciler.api.server.views.secret_masks import build_secret_mask
 from reconciler.errors import Conflict, MillError, NotFound, Unavailable, printable
 from reconciler.executor.rpc.exec_session_frames import (
     EXIT_CONNECTION_LOST,
@@ -36,11 +37,9 @@ from reconciler.executor.rpc.messages import (
     PortForwardRequest,
 )
 from reconciler.fsm import commands as c
-from reconciler.fsm.secret_encryption import DecryptionError, decrypt_secret_value
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import ENDED_STATUSES, Allocation, TaskRun
-from reconciler.language.spec import Workload, container_secret_names
-from reconciler.util.secret_masking import SecretMask, build_mask, mask_nothing
+from reconciler.util.secret_masking import SecretMask, mask_nothing
 
 MAX_EVENT_COMMAND_CHARS = 300
 """The length to which a command is truncated in the exec event."""
@@ -76,7 +75,7 @@ async def authorize_exec(ctx: RequestContext, call: calls.OpenExecSession) -> Re
             container=exec_request.alloc,
             node=container.node,
             by=by,
-            command=describe_exec_request(exec_request, _build_secret_mask(ctx, container)),
+            command=describe_exec_request(exec_request, build_secret_mask(ctx, container)),
         )
     )
     return responses.json_response(ExecTarget(container.node, node.agent))
@@ -115,23 +114,6 @@ def parse_exec_request(alloc: str, query: dict[str, object]) -> ExecSessionReque
             )
     exec_request: ExecSessionRequest = msgspec.convert(fields, ExecSessionRequest)
     return exec_request
-
-
-def _build_secret_mask(ctx: RequestContext, container: Allocation | TaskRun) -> SecretMask:
-    """Return the mask for every version of a container's secrets."""
-    state = ctx.local_cluster_state
-    spec: Workload | None
-    if isinstance(container, TaskRun):
-        spec = state.task_specs.get(container.spec_hash)
-    else:
-        spec = state.spec_of_alloc(container)
-    values = []
-    for name in state.secrets.keys() & set(container_secret_names(spec) if spec else ()):
-        for version in state.secrets[name].versions:
-            with contextlib.suppress(DecryptionError):  # then no container has the value
-                key = ctx.server_dependencies.cluster_key
-                values.append(decrypt_secret_value(key, name, version))
-    return build_mask(values)
 
 
 def describe_exec_request(exec_request: ExecSessionRequest, mask: SecretMask = mask_nothing) -> str:

@@ -9,6 +9,7 @@ from contextlib import aclosing, suppress
 from reconciler.alarms.alarm import Alarm
 from reconciler.api.server.endpoint_definitions import RequestContext
 from reconciler.api.server.log_access import LogAccess
+from reconciler.api.server.views.secret_masks import build_secret_mask
 from reconciler.api.types.alarms import AlarmLogLine
 from reconciler.api.types.rows import LogRow
 from reconciler.errors import MillError
@@ -32,17 +33,18 @@ async def read_alarm_log_lines(
     """Map the id of each alarm that has a readable log to its last error line, or its last line."""
     access = LogAccess(state, ctx.token)
     lines: dict[str, list[LogRow]] = {}
+    containers: dict[str, AllocOrRun] = {}
 
     async def read(alarm: Alarm, container: AllocOrRun) -> None:
+        containers[container.id] = container
         reader = ctx.server_dependencies.logs.follow(container, TAIL_LINES, False)
         with contain("alarm", alarm.id), suppress(MillError):
             async with aclosing(reader):
                 async for batch in reader:
                     lines.setdefault(alarm.id, []).extend(
-                        LogRow(row.ts, row.alloc, row.stream, text)
+                        LogRow(row.ts, container.id, row.stream, text)
                         for row in batch
-                        if row.stream != NOTICE_STREAM
-                        and (text := strip_styles(row.line)[:MAX_LINE_CHARS].rstrip())
+                        if row.stream != NOTICE_STREAM and (text := strip_styles(row.line).rstrip())
                     )
 
     with suppress(TimeoutError):
@@ -50,7 +52,13 @@ async def read_alarm_log_lines(
             for alarm in [alarm for alarm in alarms if alarm.log_source][:MAX_ALARMS]:
                 for container in _list_containers(state, access, alarm.log_source)[:MAX_REPLICAS]:
                     group.create_task(read(alarm, container))
-    return {alarm: _choose_line(rows) for alarm, rows in lines.items() if rows}
+    evidence = {}
+    for alarm_id, rows in lines.items():
+        if row := _choose_line(rows):
+            # The log itself keeps short secrets, but an alarm is a message.
+            line = build_secret_mask(ctx, containers[row.alloc])(row.line)[:MAX_LINE_CHARS]
+            evidence[alarm_id] = AlarmLogLine(alloc=row.alloc, at=row.ts, line=line.strip())
+    return evidence
 
 
 def _list_containers(state: State, access: LogAccess, name: str) -> list[AllocOrRun]:
@@ -68,7 +76,7 @@ def _list_containers(state: State, access: LogAccess, name: str) -> list[AllocOr
     ]
 
 
-def _choose_line(rows: list[LogRow]) -> AlarmLogLine:
+def _choose_line(rows: list[LogRow]) -> LogRow | None:
     rows.sort(key=lambda row: row.ts)
-    row = next((row for row in reversed(rows) if is_error_line(row.line)), rows[-1])
-    return AlarmLogLine(alloc=row.alloc, at=row.ts, line=row.line.strip())
+    errors = (row for row in reversed(rows) if is_error_line(row.line[:MAX_LINE_CHARS]))
+    return next(errors, rows[-1] if rows else None)

@@ -12,13 +12,23 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from reconciler.executor.agent.container_secrets import ContainerSecrets
 from reconciler.executor.agent.log_masking import OutputMasker, list_texts_to_mask
 from reconciler.executor.agent.logfile import MAX_LINE_BYTES
 from reconciler.executor.agent.logs import LogStore
+from reconciler.executor.rpc.messages import (
+    ContainerEnvVar,
+    EncryptedSecret,
+    PlainTextValue,
+    ProbeConfig,
+    StartRequest,
+)
+from reconciler.fsm.secret_encryption import encrypt_secret_value
 from tests.edge.companions import companion_pids
 from tests.executor.agent.logs.writers import ALLOC, read_texts, wait_until_logged, write_fifo
 from tests.support.wait import wait_until
 
+CLUSTER_KEY = bytes(32)
 KEY = "sk-4fJ7pQ2mXw9RtB6yLd3H"
 URL = "postgres://app:Zq81vTn04k%2FLwPx7e@db/app"
 PEM = "BEGIN\r\nMIIEvQIBADANBgkqhkiG9w0B\r\nEND\r\n"
@@ -39,6 +49,29 @@ PEM = "BEGIN\r\nMIIEvQIBADANBgkqhkiG9w0B\r\nEND\r\n"
 def test_only_long_values_lines_and_passwords_are_masked(printed: str, stored: str) -> None:
     masker = OutputMasker(list_texts_to_mask([KEY, URL, PEM, "postgres", "eleven-char", ""]))
     assert masker.feed(f"{printed}\n".encode()) == f"{stored}\n".encode()
+
+
+def test_variable_is_masked_as_a_whole_only_if_it_contains_a_secret() -> None:
+    nonce = bytes(12)
+    secret = EncryptedSecret("db", nonce, encrypt_secret_value(CLUSTER_KEY, nonce, "db", "short"))
+    values = {
+        "DATABASE_URL": (PlainTextValue("postgres://app:"), secret, PlainTextValue("@db")),
+        "CACHE_URL": (PlainTextValue("redis://"), PlainTextValue("cache.mill:6379")),
+    }
+    request = StartRequest(
+        term=1,
+        alloc=ALLOC,
+        service="web",
+        image="",
+        digest="",
+        address="",
+        probe=ProbeConfig(kind="running"),
+        memory_bytes=1,
+        env=tuple(ContainerEnvVar(*item) for item in values.items()),
+    )
+    masker = OutputMasker(ContainerSecrets(CLUSTER_KEY, [request]).texts_masked_in_logs[ALLOC])
+    output = b"short postgres://app:short@db redis://cache.mill:6379"
+    assert masker.mask(output) == b"short *** redis://cache.mill:6379"
 
 
 @pytest.mark.parametrize("column", range(8))
