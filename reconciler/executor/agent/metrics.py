@@ -29,7 +29,8 @@ from reconciler.executor.rpc.messages import MachineUsage
 from reconciler.executor.rpc.peer_client import RpcMethod
 from reconciler.fsm.certificate_hosts import live_service_specs
 from reconciler.fsm.state import State
-from reconciler.util.aligned_timers import sleep_until_next_tick
+from reconciler.util.aligned_timers import sleep_until_next_tick, time_to_next_tick_s
+from reconciler.util.asyncio_helpers import completes_within
 from reconciler.util.clock import Clock, format_rfc3339
 from reconciler.util.files import read_kernel_file, write_private_file
 from reconciler.versioned_structs import DECODE_ERRORS
@@ -41,6 +42,8 @@ RECENT_STEP_DURATION_S = 15
 SAMPLE_INTERVAL_S, MAX_SAMPLE_AGE_S = 10.0, 1.0
 """How often resource usage is sampled, and the maximum age of a sample in a response."""
 ACCESS_LOG_POLL_INTERVAL_S = 2.0
+MAX_CATCH_UP_S = 0.2
+"""How long a query for response counts waits for the newest lines of the access log."""
 REPLAY_WINDOW_MS = 600_000
 """How much of the access log is read again at a start, so that `watch_errors` survives it."""
 MAX_SERIES = 1_000
@@ -280,6 +283,9 @@ class MetricsCollector:
         self._read_machine_usage = read_usage
         self._counts: dict[tuple[str, str], _RequestCounter] = {}
         self._responses = RecentResponseCounter()
+        self._has_query = asyncio.Event()
+        self._is_log_read = asyncio.Event()
+        self._read_log_version: tuple[int, int, int] | None = None
         self._day = _SeriesRecorder(clock, STEP_DURATION_S)
         self._recent = _SeriesRecorder(clock, RECENT_STEP_DURATION_S)
         self._route_hosts_cache: tuple[object, object, frozenset[str]] = (None, None, frozenset())
@@ -330,8 +336,12 @@ class MetricsCollector:
 
     async def count_responses(self, query: ResponseCountsQuery) -> ResponseCountsReport:
         """Return the recent HTTP request and error counts of a service's new and
-        old allocations.
+        old allocations. A rollback waits for them, so they do not wait for the log's next poll.
         """
+        if self._has_unread_log():
+            self._is_log_read.clear()
+            self._has_query.set()
+            await completes_within(MAX_CATCH_UP_S, self._is_log_read.wait())
         return self._responses.report(query, self._clock.wall_ms() // 1000)
 
     async def _follow_access_log(self) -> None:
@@ -340,6 +350,7 @@ class MetricsCollector:
         started_ms = self._clock.wall_ms()
         follower = LogFollower(self._access_log_dir, format_rfc3339(started_ms - REPLAY_WINDOW_MS))
         while True:
+            self._has_query.clear()
             version = _read_file_version(self._access_log_dir / LOG_FILE_NAMES[0])
             block = await asyncio.to_thread(follower.read)
             for line in parse_log_lines(block):
@@ -354,7 +365,20 @@ class MetricsCollector:
                         self.record_request(request)
             if not block:
                 started_ms = 0  # All further lines are new, even if the clock is set back.
-                await _wait_for_file_change(self._access_log_dir / LOG_FILE_NAMES[0], version)
+                self._read_log_version = version
+                self._is_log_read.set()
+                await self._wait_for_unread_log()
+
+    def _has_unread_log(self) -> bool:
+        version = _read_file_version(self._access_log_dir / LOG_FILE_NAMES[0])
+        return version != self._read_log_version
+
+    async def _wait_for_unread_log(self) -> None:
+        """Poll the file in the event loop, which costs far less than reading it in a thread."""
+        while True:
+            delay_s = time_to_next_tick_s(ACCESS_LOG_POLL_INTERVAL_S)
+            if await completes_within(delay_s, self._has_query.wait()) or self._has_unread_log():
+                return
 
     def _record_visit(self, request: AccessLogEntry, at_s: int) -> None:
         if self._served_s.get(request.port) == at_s or request.visitor.startswith(("127.", "::1")):
@@ -484,14 +508,6 @@ def _read_file_version(path: Path) -> tuple[int, int, int] | None:
     except OSError:
         return None
     return status.st_ino, status.st_size, status.st_mtime_ns
-
-
-async def _wait_for_file_change(path: Path, version: tuple[int, int, int] | None) -> None:
-    """Poll the file in the event loop, which costs far less than reading it in a thread."""
-    while True:
-        await sleep_until_next_tick(ACCESS_LOG_POLL_INTERVAL_S)
-        if _read_file_version(path) != version:
-            return
 
 
 def read_machine_usage(directory: Path) -> MachineUsage | None:

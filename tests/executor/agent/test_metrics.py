@@ -2,15 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
 from pathlib import Path
 
+import msgspec
+import pytest
+
+from reconciler.executor.agent import metrics as metrics_module
+from reconciler.executor.agent.http_error_counts import ResponseCountsQuery
+from reconciler.executor.agent.logfile import LOG_FILE_NAMES
 from reconciler.executor.agent.metrics import (
     STEP_DURATION_S,
     STEPS_PER_DAY,
+    MetricsCollector,
     MetricsRequest,
     estimate_p90_latency_ms,
 )
 from reconciler.executor.agent.request_outcomes import AccessLogEntry
+from reconciler.util.clock import format_rfc3339
 from tests.executor.agent.helpers import MetricsNode
 
 
@@ -55,3 +64,28 @@ async def test_recent_series_separate_events_that_are_a_minute_apart(tmp_path: P
     metrics = await node.collector.collect(MetricsRequest(curves=True, recent=True))
     assert metrics.step_s == 15
     assert [row[-6:] for row in metrics.hosts[0].rows[:2]] == [(1,) * 6, (0, 1, 1, 0, 0, 0)]
+
+
+async def test_query_counts_the_lines_that_were_logged_since_the_last_poll(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def read_no_usage() -> dict[str, tuple[int, int]]:
+        return {}
+
+    monkeypatch.setattr(metrics_module, "ACCESS_LOG_POLL_INTERVAL_S", 3600.0)
+    monkeypatch.setattr(metrics_module, "MAX_CATCH_UP_S", 30.0)
+    node = MetricsNode(tmp_path)
+    collector = MetricsCollector(
+        node.file, node.clock, lambda: node.state, tmp_path, read_no_usage, lambda: None
+    )
+    entry = msgspec.json.encode(AccessLogEntry(status=500, alloc=node.alloc, why="via_upstream"))
+    query = ResponseCountsQuery(new_allocs=(node.alloc,), old_allocs=(), switch_age_s=0)
+    running = asyncio.create_task(collector.run())
+    try:
+        for count in (1, 2, 3):
+            with (tmp_path / LOG_FILE_NAMES[0]).open("ab") as log:
+                stamp = format_rfc3339(node.clock.wall_ms()).replace("Z", f"00{count}Z")
+                log.write(b"%s stdout %s\n" % (stamp.encode(), entry))
+            assert (await collector.count_responses(query)).new.errors == count
+    finally:
+        running.cancel()
