@@ -20,6 +20,9 @@ from tests.releases.forge import WATCH_S, StoryCommit
 from tests.releases.runtime import find_built_tag
 from tests.releases.world import ApprovedPlan, Deploy, SourceFacts, StoryWorld
 
+MAX_RECENT_STARTS = 4
+"""Two replicas of a failing site, and two of its old version."""
+
 
 class DeployChecker:
     """Checks each deploy once, after it has finished."""
@@ -59,17 +62,24 @@ class DeployChecker:
 
     def _prepares_rollback(self, start: ContainerStart) -> bool:
         """Return True if a version that a failing one has replaced starts beside it. Without a
-        standby, that precedes the deploy of the rollback.
+        standby, that precedes the deploy of the rollback. A backend starts with its failing site.
         """
         world = self._world
-        if not world.forge.head.files.has_default_watch:
+        files = world.forge.head.files
+        is_backend = files.has_backend and start.service.startswith("worker")
+        earlier_starts = world.cluster.starts[: world.cluster.starts.index(start)]
+        if is_backend:
+            site = start.service.replace("worker", "web")
+            starts = [earlier for earlier in earlier_starts if earlier.service == site]
+            has_failed = any(item.version.fails_requests for item in starts[-MAX_RECENT_STARTS:])
+        elif not files.has_default_watch:
             return False
-        versions = {version for version in start.replaces if version.fails_requests}
-        for earlier in reversed(world.cluster.starts[: world.cluster.starts.index(start)]):
+        versions = {v for v in start.replaces if (has_failed if is_backend else v.fails_requests)}
+        for earlier in reversed(earlier_starts):
             if earlier.service == start.service and earlier.version in versions:
                 if start.version in earlier.replaces:
                     return True
-                versions |= {version for version in earlier.replaces if version.fails_requests}
+                versions |= {v for v in earlier.replaces if is_backend or v.fails_requests}
         return False
 
     def _check_deploy(self, deploy: Deploy, earlier: list[Deploy]) -> None:

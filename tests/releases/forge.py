@@ -109,7 +109,8 @@ class Files:
 
     If `is_built`, the whole repository is the build context of `web`, but only the file `app` is
     part of its image. `blog` is the version of another source's service, or 0 for none. With
-    `has_default_watch`, the shop's manifests have no setting of a watch.
+    `has_default_watch`, the shop's manifests have no setting of a watch. With `has_backend`,
+    `worker` has a port, and it and `web` call each other.
     """
 
     web: str = "v1"
@@ -122,6 +123,7 @@ class Files:
     is_built: bool = False
     blog: int = 0
     has_default_watch: bool = False
+    has_backend: bool = False
 
     def render(self) -> dict[str, bytes]:
         if self.blog:
@@ -135,6 +137,8 @@ class Files:
         }
         web = WEB_MANIFEST % values
         worker = WORKER_MANIFEST % values
+        if self.has_backend:
+            worker = worker.replace("  bake ", "  port  = 80\n  bake ")
         if self.has_default_watch:
             web = _WATCH_SETTING_RE.sub("", web)
             worker = _WATCH_SETTING_RE.sub("", worker)

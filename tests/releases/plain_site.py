@@ -18,14 +18,13 @@ from typing import NamedTuple
 
 import pytest
 
-from reconciler.edge.service_nat_controller import with_staged_calls
 from reconciler.executor.agent.request_outcomes import AccessLogEntry
 from reconciler.executor.leader.deploy import container_requests
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Allocation, Deploy
-from reconciler.net.service_nat import ServiceNat
 from tests.releases.event_loop import StoryEventLoop
 from tests.releases.ordinary_stack import FILES, HEALTH, WATCH_S, Stack, running_stack
+from tests.support.service_calls import find_callee
 
 WATCH_PERIODS_S = {"explicit": WATCH_S, "default": 60}
 DROP = 0
@@ -140,16 +139,8 @@ class PlainSite:
         return next((self.pages[key] for key in keys if key in self.pages), Page())
 
     def _connect(self, caller: Allocation, service: str) -> Allocation | None:
-        """Return the container that gets a connection to a service's name."""
-        state = self.state
-        nat = with_staged_calls(ServiceNat(), state, f"{caller.address.rpartition('.')[0]}.0/24")
-        release, addresses = nat.staged.get(state.services[service].vip, (0, ()))
-        allocs = state.active_allocs_of_service(service)
-        if nat.staged_callers.get(caller.address) == release:
-            assert not caller.live, f"{caller.id} is live, but calls a container that is not"
-            return next(alloc for alloc in allocs if alloc.address in addresses)
         routed = self.stack.cluster._list_routed_allocs().get(service, ())
-        return next((alloc for alloc in allocs if alloc.id in routed), None)
+        return find_callee(self.state, caller, service, routed)
 
     def receive(self, address: str, head: str) -> Page:
         allocs = self.state.allocations.values()

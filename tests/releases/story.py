@@ -17,9 +17,16 @@ from tests.releases.steps import MODIFIERS, STEPS
 from tests.releases.world import StoryWorld, Violation
 
 STEPS_PER_STORY = 9
-SETUP_SHARES = {"project": 0.2, "build": 0.4, "second-source": 0.15, "default-watch": 0.5}
+SETUP_SHARES = {
+    "project": 0.2,
+    "build": 0.4,
+    "second-source": 0.15,
+    "default-watch": 0.5,
+    "backend": 0.5,
+}
 """A story's first steps: the manifests declare a project, `web` has `build { }`, another source
-follows a directory of the same repository, or the shop has no setting of a watch."""
+follows a directory of the same repository, the shop has no setting of a watch, or `web` and
+`worker` call each other."""
 CHANGE_WEIGHTS = {
     "web": 5,
     "worker": 2,
@@ -140,6 +147,7 @@ def run_story(steps: Sequence[str]) -> StoryResult:
         is_built="build" in steps,
         blog=int("second-source" in steps),
         has_default_watch="default-watch" in steps,
+        has_backend="backend" in steps,
     )
     with tempfile.TemporaryDirectory() as directory, running_cluster(Path(directory)) as cluster:
         world = StoryWorld(cluster)

@@ -7,19 +7,23 @@ import re
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import datetime
+from itertools import permutations, product
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from reconciler.fsm.state import State
 from tests.releases.cluster import ADMIN_TOKEN, ContainerStart, StoryCluster
 from tests.releases.forge import FORGE_URL, Files, StoryCommit
 from tests.releases.html import Element
 from tests.releases.runtime import Version
 from tests.releases.user import CommandResult, User
+from tests.support.service_calls import find_callee
 
 POLL_S = 2
 QUIET_S = POLL_S + 0.5
 """If the log does not grow for this long, no poll is about to change anything."""
 MAX_SETTLE_S = 300
+CALL_INTERVAL_S = 0.1
 COMMIT_RE = r"\b[0-9a-f]{7}(?:[0-9a-f]{33})?\b"
 ROLES = ("web", "worker", "db")
 STAGING_OPTIONS = "--environment staging --environment-host staging.example.com --var env=staging"
@@ -121,6 +125,30 @@ class StoryWorld:
         self.sources["prod"].approved.add(self.forge.head.sha)
         self.settle()
         assert self.running_version(self.service_name("prod", "web")), "the first deploy has failed"
+        if files.has_backend:
+            self.cluster.loop.start_in(None, self._check_calls())
+
+    async def _check_calls(self) -> None:
+        """Let `web` and `worker` call each other, and report a call into another release."""
+        index = 0
+        while True:
+            await asyncio.sleep(CALL_INTERVAL_S)
+            state = next(iter(self.cluster.processes.values())).node.ledger.state
+            if state.index != index:
+                index = state.index
+                for source, roles in product(self.sources, permutations(("web", "worker"))):
+                    self._check_calls_to(state, *(self.service_name(source, r) for r in roles))
+
+    def _check_calls_to(self, state: State, name: str, service: str) -> None:
+        routed = self.cluster._list_routed_allocs().get(service, ())
+        healthy = [a for a in state.active_allocs_of_service(service) if a.status == "healthy"]
+        for caller in state.active_allocs_of_service(name):
+            callee = find_callee(state, caller, service, routed)
+            if caller.live and callee and not callee.live:
+                self.report("2-calls", f"{caller.id} is live, but reaches {callee.id}")
+            own = [a for a in healthy if not (a.live or a.standby) and a.deploy == caller.deploy]
+            if own and caller.status == "healthy" and not caller.live and callee not in own:
+                self.report("2-calls", f"{caller.id} does not reach {own[0].id} of its deploy")
 
     def create_users(self) -> None:
         self.ada, self.bob = self._create_user("ada"), self._create_user("bob")

@@ -1,8 +1,10 @@
 """Check that good deploys survive background errors: `python -m tests.sim.whole.good_deploys [N]`.
 
-Each deploy runs in the whole-cluster simulation. Of 50 requests a second, 1 % fail at random.
-Half of them have the default watch, and the others `watch_errors = 5`. Their watch is short because
-a false rollback is most likely in the first 200 requests: after those, 10 errors are not above 5 %.
+Each deploy runs in the whole-cluster simulation, and replaces `web` and `api`. They call each
+other, and no check of the home page may meet two versions. Of 50 requests a second, 1 % fail.
+Half the deploys have the default watch, and the others `watch_errors = 5`. Their watch is short,
+because a false rollback is most likely in the first 200 requests: after those, 10 errors are not
+above 5 %.
 """
 
 from __future__ import annotations
@@ -13,16 +15,18 @@ from functools import partial
 from msgspec.structs import replace
 
 from reconciler.fsm.state_records import Deploy
-from reconciler.language.spec import ServiceSpec
+from reconciler.language.spec import HealthCheckSpec, ServiceSpec
 from tests.sim.whole import stories
 from tests.sim.whole.users import service
 
 DEPLOYS = 1_000
 DEPLOYS_PER_CLUSTER = 10
 """The simulation slows down as a cluster's history grows."""
+API = service("api", depends_on=())
+HEALTH = HealthCheckSpec(kind="tcp", interval_ms=1_000, timeout_ms=500, deadline_ms=5_000)
 SPECS = {
-    "explicit": service("web", depends_on=(), watch_ms=10_000, watch_errors=5),
-    "default": service("web", depends_on=()),
+    "explicit": service("web", health=HEALTH, watch_ms=10_000, watch_errors=5),
+    "default": service("web", depends_on=(), health=HEALTH),
 }
 
 
@@ -33,15 +37,19 @@ def deploy_versions(
     world = recorder.world
     world.traffic.rng.seed(numbers.start)
     world.traffic.background_share = 0.01
-    recorder.deploy("the first version", web)
+    world.traffic.has_backend = True
+    recorder.deploy("the first version", web, API)
     recorder.wait_for_deploys()
     for number in numbers:
-        recorder.deploy("a good version", replace(web, user=str(1000 + number)))
+        recorder.deploy(
+            "a good version", *(replace(s, user=str(1000 + number)) for s in (web, API))
+        )
         recorder.until(lambda: bool(world.cluster_invariants.newest.oldest_watched_deploy_id))
         deploy = world.cluster_invariants.newest.oldest_watched_deploy_id
         recorder.until(lambda: not world.cluster_invariants.newest.oldest_watched_deploy_id)
         recorder.wait_for_deploys()
         records.append(world.cluster_invariants.newest.deploys[deploy])
+    assert not world.traffic.mixed_checks, world.traffic.mixed_checks
 
 
 def main(deploys: int) -> int:

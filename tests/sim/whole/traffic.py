@@ -6,8 +6,10 @@ import random
 from typing import TYPE_CHECKING
 
 from reconciler.executor.agent.request_outcomes import AccessLogEntry
-from reconciler.fsm.state_records import Deploy
+from reconciler.fsm.state_records import Allocation, Deploy
+from reconciler.plan.route_requests import RouteRequest, RouteResponse
 from tests.sim.whole.process import SimClock
+from tests.support.service_calls import find_callee
 
 if TYPE_CHECKING:
     from tests.sim.whole.world import SimCluster
@@ -28,6 +30,10 @@ class SimTraffic:
         self.rng = random.Random(0)
         self.clients = 20
         self.background_share = 0.0
+        self.has_backend = False
+        """`web` calls `api`, which calls it back. Only then does mill's request get a response."""
+        self.mixed_checks: list[str] = []
+        """The containers of `web` that have called another version for one of mill's requests."""
         self._failed_allocs: set[str] = set()
 
     def step(self) -> None:
@@ -68,6 +74,25 @@ class SimTraffic:
             for alloc in allocations
         ):
             self._world.fail(f"{deploy.id} returned no errors: {deploy.failure.reason}")
+
+    async def request_route(self, address: str, _request: RouteRequest, _s: float) -> RouteResponse:
+        """Answer one of mill's own requests, which fails unless all calls reach one version."""
+        if not self.has_backend:
+            return RouteResponse("unsent")
+        allocs = self._world.cluster_invariants.newest.active_allocs_of_service("web")
+        web = next(alloc for alloc in allocs if alloc.address == address)
+        api = self._connect(web, "api")
+        hook = api and self._connect(api, "web")
+        if not hook or len({alloc.revision for alloc in (web, api, hook)}) > 1:
+            self.mixed_checks.append(web.id)
+            return RouteResponse("failed", "HTTP 500")
+        status = self._respond(web.id)
+        return RouteResponse("passed" if status == 200 else "failed", f"HTTP {status}")
+
+    def _connect(self, caller: Allocation, service: str) -> Allocation | None:
+        node = self._world.all_nodes[caller.node]
+        routed = {e.alloc for c in node.edge.clusters for e in c.endpoints if not e.draining}
+        return find_callee(node.edge_state, caller, service, routed)
 
     def _respond(self, alloc: str) -> int:
         container = next(

@@ -28,6 +28,7 @@ from reconciler.executor.leader.rehearsal.deploy_simulation import (
     InjectedFault,
 )
 from reconciler.executor.leader.rehearsal.simulation_process import (
+    OBSERVE_AFTER_CRASH_S,
     estimate_container_and_pull_times,
     run_scenarios,
 )
@@ -180,6 +181,33 @@ async def test_crash_of_watched_service_has_no_impact(rehearsal_harness: Rehears
         "fine",
         ("2 of 2 simulated failures have no impact",),
     )
+
+
+@pytest.mark.slow
+async def test_crash_of_a_backend_restores_the_whole_release_without_stopping_the_site(
+    rehearsal_harness: RehearsalHarness,
+) -> None:
+    def release(digest: str) -> str:
+        image = f'image = "example.com/web@sha256:{digest}"'
+        return web_manifest(digest, 'depends_on = ["api"]') + (
+            f'service "api" {{ {image}; port = 80; health {{ path = "/" }} }}\n'
+            f'task "migrate" {{ {image}; run = "before" }}\n'
+        )
+
+    harness = RehearsalHarness(rehearsal_harness.reader, rehearsal_harness.state)
+    await harness.deploy(release(OLD))
+    inputs = await harness.copy(release(NEW))
+
+    def play(directory: Path) -> tuple[RehearsalScenarioResult, State]:
+        fault = InjectedFault(service="api", behavior="falls", observe_s=OBSERVE_AFTER_CRASH_S)
+        scenario = DeployRehearsalScenario(inputs, fault, directory)
+        return scenario.simulate(), scenario.ledger.state
+
+    result, state = await run_in_thread(play)
+    assert (result.outcome, list(result.visitors)) == ("taken_back", ["api"])
+    (revert,) = (deploy for deploy in state.deploys.values() if deploy.reverts)
+    started_first = {c.service for c in revert.changes if all(slot.keep for slot in c.slots)}
+    assert started_first == {"api", "web"}
 
 
 @pytest.mark.slow
