@@ -11,6 +11,7 @@ The package `data` decides which data a deploy can change or lose.
 | What does a deploy do? | `deploy_plan`, and `plan_json` for the API |
 | What changes? | `diff`, `tasks`, `declared_secrets`, `log_exports`, `cpu_origin` |
 | Which version of a secret does a container get? | `rejected_secrets` |
+| What must a user confirm? | `confirmations` |
 | When are two workloads the same? | `same_version` |
 | What changes in a plan after its builds? | `skip_unchanged_images`, `drain_during_build` |
 | Which commits does a plan show? | `git_commit_annotations`, `obstacle_json` |
