@@ -503,11 +503,8 @@ class WebUiApp:
             return self._login_page(browser, f"{error.what}.", error.status, target)
         detail = f"web UI with {method}, role {caller.role}"
         self._auditor.record(browser.request, "Sign in", caller.name, caller.id, detail=detail)
-        # A second login renews the session, so that a logout also ends the shells of earlier tabs.
-        previous = self._session(browser)
-        key = previous.key if previous and previous.token == token else ""
-        response = _redirect(sanitize_link_target(target))
-        return self._set_session_cookie(response, token, owns_token=False, key=key)
+        target = sanitize_link_target(target)
+        return await self._start_session(browser, _redirect(target), token, owns_token=False)
 
     async def _handle_login_link(self, browser: _BrowserRequest, code: str) -> Response:
         token = self._backend.login_links.redeem(code, self._backend.clock.wall_ms())
@@ -657,7 +654,7 @@ class WebUiApp:
             response = self._respond_with_message(
                 browser, "Signed in", "You are signed in.", continues_at=pending.target
             )
-            self._set_session_cookie(response, created.token, owns_token=True)
+            response = await self._start_session(browser, response, created.token, owns_token=True)
         response.delete_cookie(cookie_name, secure=True, httponly=True, samesite="lax")
         return response
 
@@ -755,11 +752,23 @@ class WebUiApp:
 
     # -- sessions ------------------------------------------------------------------------------
 
-    def _set_session_cookie(
-        self, response: Response, token: str, *, owns_token: bool, key: str = ""
+    async def _start_session(
+        self, browser: _BrowserRequest, response: Response, token: str, *, owns_token: bool
     ) -> Response:
+        """Give a browser a session. Its previous one is renewed or ended, because Log out can end
+        only the session in the cookie.
+        """
         until_ms = self._backend.clock.wall_ms() + SESSION_TTL_MS
-        session = BrowserSession(token, until_ms, owns_token, key or secrets.token_hex(8))
+        session = BrowserSession(token, until_ms, owns_token, secrets.token_hex(8))
+        previous = self._session(browser)
+        if previous and previous.token == token:
+            session = replace(previous, until_ms=until_ms, id=previous.key)
+        elif previous and (failure := await self._end_session(browser, previous)):
+            message = (
+                f"You are signed in, but this browser's previous session has not ended, because "
+                f"{failure}. Close the other tabs, whose shells still work."
+            )
+            response = self._respond_with_message(browser, "Signed in", message)
         response.set_cookie(
             self._cookie_name,
             self.sessions.encrypt(session),

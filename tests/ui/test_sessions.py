@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
+from itertools import product
 from pathlib import Path
 
 import httpx
@@ -76,6 +77,55 @@ async def test_logout_ends_only_its_session_even_at_a_lagging_node(cluster: ApiT
     assert await is_signed_in(colleague)
     assert await is_signed_in(await sign_in(cluster))
     assert cluster.nodes[0].state.format < FORMAT
+
+
+async def sign_in_again(
+    cluster: ApiTestCluster, oidc: FakeOidcProvider, way: str, cookie: str = ""
+) -> httpx.Response:
+    browser = copy_browser(cluster, cookie)
+    if way == "sign-on":
+        oidc.claims = {"email": "kim@example.com", "email_verified": True, "groups": ["staff"]}
+        redirect = await browser.get("/sign-in")
+        pending = redirect.headers["set-cookie"].partition(";")[0]
+        browser.headers["cookie"] = "; ".join(filter(None, (cookie, pending)))
+        return await browser.get(oidc.sign_in(redirect.headers["location"]))
+    created = await create_token(cluster, "ada")
+    if way == "link":
+        link = await cluster.client(1, token=created["token"]).post("/v1/session")
+        return await browser.get(link.json()["path"])
+    token = {"token": created["token"], "code": created["login"], "same": TOKENS["admin"]}[way]
+    return await browser.post("/login", data={"token": token})
+
+
+WAYS = ("sign-on", "link", "token", "code", "same")
+
+
+async def test_logout_leaves_no_session_of_its_browser_after_any_two_sign_ins(
+    cluster: ApiTestCluster, oidc: FakeOidcProvider
+) -> None:
+    colleague = await sign_in(cluster)
+    for first, second in product(WAYS, WAYS):
+        old = f"{COOKIE}={(await sign_in_again(cluster, oidc, first)).cookies[COOKIE]}"
+        new = f"{COOKIE}={(await sign_in_again(cluster, oidc, second, old)).cookies[COOKIE]}"
+        browsers = [copy_browser(cluster, cookie) for cookie in (old, new)]
+        assert await is_signed_in(browsers[1]), (first, second)
+        await log_out(cluster, browsers[1])
+        assert not any([await is_signed_in(browser) for browser in browsers]), (first, second)
+    assert not any(token.issuer for token in cluster.nodes[0].state.tokens.values())
+    assert await is_signed_in(colleague)
+
+
+async def test_failed_sign_in_ends_no_session_and_one_without_a_quorum_says_so(
+    cluster: ApiTestCluster,
+) -> None:
+    other = await create_token(cluster, "ada")
+    browser = copy_browser(cluster, (await sign_in(cluster)).headers["cookie"])
+    assert (await browser.post("/login", data={"token": "wrong"})).status_code == 401
+    assert await is_signed_in(browser)
+    cluster.log.has_quorum = False
+    response = await browser.post("/login", data={"token": other["token"]})
+    assert "previous session has not ended" in response.text
+    assert COOKIE in response.cookies
 
 
 async def test_cookie_from_before_the_upgrade_works_until_its_logout(
@@ -206,6 +256,34 @@ async def test_logout_in_another_tab_ends_the_shell_and_the_streams_of_a_link(
         assert "Nothing was changed" in page
         tab.navigate(link)
         assert "link was already used" in tab.evaluate("main.innerText")
+
+    await asyncio.to_thread(browse)
+
+
+@pytest.mark.slow
+@pytest.mark.browser
+async def test_second_sign_in_ends_the_shell_and_other_tabs_use_the_new_session(
+    cluster: ApiTestCluster, chromium: BrowserTab
+) -> None:
+    tab, url = chromium, cluster.nodes[1].url
+    tokens = "admin", (await create_token(cluster, "ada"))["token"]
+    first, second = [
+        (await cluster.client(1, token).post("/v1/session")).json()["path"] for token in tokens
+    ]
+    shell_text = "document.querySelector('#shell pre').innerText"
+
+    def browse() -> None:
+        tab.navigate(url + first)
+        tab.navigate(f"{url}/services/web")
+        tab.evaluate("document.querySelector('[data-shell]').click()")
+        tab.call("Input.insertText", text="echoed")
+        tab.wait_until(f"{shell_text}.includes('echoed') && stream.readyState === 1")
+        tab.evaluate("window.earlier = stream; true")
+        other = tab.call("Target.createTarget", url=url + second, background=True)
+        tab.wait_until(f"{shell_text}.includes('your session has ended')")
+        tab.wait_until("stream !== earlier && stream.readyState === 1 && !live.textContent")
+        tab.call("Target.closeTarget", **other)
+        tab.reset()
 
     await asyncio.to_thread(browse)
 

@@ -111,6 +111,7 @@ function listen() {
     connect();
     live.innerHTML = `Your session ended at ${formatTime()}. This page is no longer updated. <a>Log in again</a>`;
     live.querySelector("a").href = `/login?${new URLSearchParams({ next: location.pathname + location.search + location.hash })}`;
+    resumeSession();
   });
   stream.onerror = () => {
     live.textContent ||= `Connection lost at ${formatTime()}. This page may be out of date. Reconnecting...`;
@@ -210,7 +211,16 @@ function connect() {
   listen();
   followLog();
 }
+// A sign-in in another tab replaces the session. The login page then redirects.
+async function resumeSession() {
+  if (!isSessionOver || (await fetch("/login", { redirect: "manual" }).catch(() => null))?.type !== "opaqueredirect") return;
+  isSessionOver = false;
+  connect();
+}
 if (live) {
+  const tabs = new BroadcastChannel("signed-in");
+  tabs.onmessage = resumeSession;
+  tabs.postMessage("");
   document.querySelector(".log-tail")?.scrollTo(0, 1e9);
   connect();
   document.addEventListener("visibilitychange", connect);
