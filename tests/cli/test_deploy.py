@@ -11,6 +11,7 @@ import re
 import signal
 from collections.abc import AsyncIterator
 
+import httpx
 import pytest
 
 from reconciler.executor.requests import DeployRequest
@@ -309,16 +310,44 @@ async def test_delete_reports_services_as_removed(mill: CliRunner, cluster: ApiT
 
 
 @pytest.mark.slow
-async def test_prune_of_most_services_asks_for_confirmation_only_on_a_terminal(
+async def test_prune_of_most_services_asks_for_confirmation(
     mill: CliRunner, cluster: ApiTestCluster
 ) -> None:
     await complete_deploy(cluster, "service web\nservice api\nservice db")
     mill.write("mill.mill", "service web\n")
-    async with run_on_terminal(mill, "deploy", "--prune", user_input=b"n\n", code=130) as lines:
+    async with run_on_terminal(mill, "deploy", "--prune", user_input=b"n\n", code=6) as lines:
         pass
-    assert "  this removes api, db and keeps 1 of the running services" in lines
+    assert any("this removes api, db, which is more" in line for line in lines)
     assert len(cluster.nodes[0].state.deploys) == 1
-    assert (await mill.run_async("deploy", "--prune", "--detach")).code == 0
+    assert (await mill.run_async("deploy", "--prune", "--detach", "--allow-empty")).code == 0
+    assert cluster.nodes[0].deploys.requests[-1].refuse == ("hotfix", "takeover")
+
+
+@pytest.mark.parametrize("option", ["--detach", "--quiet"])
+async def test_client_refuses_a_danger_itself_if_a_node_of_0_22_cannot(
+    mill: CliRunner, cluster: ApiTestCluster, option: str
+) -> None:
+    problem = b'{"type":"urn:mill:problem:bad-query","title":"","status":422,"detail":"unknown"}'
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        head = (await reader.readuntil(b"\r\n\r\n")).decode()
+        headers = dict(re.findall(r"\n(.+?): (.*)\r", head))
+        body = await reader.readexactly(int(httpx.Headers(headers).get("content-length", 0)))
+        method, target, _ = head.split(" ", 2)
+        status, content = 422, problem
+        if "refuse=" not in target:
+            response = await cluster.client().request(method, target, headers=headers, content=body)
+            status, content = response.status_code, response.content
+        writer.write(b"HTTP/1.1 %d \r\nconnection: close\r\n\r\n%s" % (status, content))
+        writer.close()
+
+    await complete_deploy(cluster, "service web\nservice api\nservice db")
+    mill.write("mill.mill", "service web\n")
+    async with await asyncio.start_server(serve, "127.0.0.1", 0) as server:
+        mill.address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        refused = await mill.run_async("deploy", "--prune", option)
+        assert (refused.code, "this removes api, db" in refused.err) == (6, True), refused.err
+        assert (await mill.run_async("deploy", "--detach")).code == 0
     assert len(cluster.nodes[0].state.deploys) == 2
 
 

@@ -15,6 +15,7 @@ import pytest
 from mcp import ClientSession, StdioServerParameters, stdio_client
 from mcp.types import CallToolResult, TextContent
 
+from reconciler.api.calls.deploys import DANGERS
 from reconciler.cli.commands.mcp import MAX_RESPONSE_CHARS, encode_json_within_size_limit
 from tests.api.cluster import TOKENS, WAIT_TIMEOUT_S, ApiTestCluster, complete_deploy
 from tests.cli.conftest import CliRunner
@@ -125,6 +126,7 @@ async def test_deploy_tool_reports_progress_and_returns_the_outcome_or_error(
             "web: healthy (1.2s)",
             "deployed (0.0s)",
         ]
+        assert node.deploys.requests[-1].refuse == DANGERS
         record = await session.call_tool("deploy_record", {"deploy": deploy_id})
         assert json.loads(result_text(record))["outcome"] == "deployed"
 

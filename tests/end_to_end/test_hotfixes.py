@@ -80,7 +80,7 @@ class Shop:
         git(self.laptop, "switch", "-qC", "fix", live)
         (self.laptop / "www/index.html").write_text(page)
         git(self.laptop, "commit", "-qam", "Fix the page")
-        output = await self.run("deploy", *options)
+        output = await self.run("deploy", "--yes", *options)
         assert f"of web, migrate differs from {live[:7]} in: www/index.html\n" in output, output
         git(self.laptop, "push", "-qf", "origin", "fix")
 

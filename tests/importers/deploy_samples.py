@@ -110,7 +110,7 @@ class SampleDevCluster:
         file.write_text(replace_images(result.text, image))
         try:
             code, output = self.run_mill(
-                "deploy", "--prune", MANIFEST_FILENAME, cwd=project.directory
+                "deploy", "--prune", "--yes", MANIFEST_FILENAME, cwd=project.directory
             )
         finally:
             file.unlink()

@@ -190,7 +190,7 @@ class CellRun:
         if answer:  # a commit that the source does not run makes the command ask
             stack.git("checkout", "-qb", "hotfix")
             stack.git("commit", "-qm", "Fix it")
-        if stack.run(f"mill deploy {options}", answer).code == 0:
+        if stack.run(f"mill deploy {options} {'' if answer else '--yes'}", answer).code == 0:
             self.may_need_person = True
             if "--detach" not in options:
                 self._expect(stack.read_checkout(), "the hotfix")

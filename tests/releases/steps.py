@@ -192,7 +192,7 @@ def hotfix(world: StoryWorld, role: str, fault: str = "") -> None:
     if world.forge.head.files.is_built and role != "web":
         Path("work/web.mill").unlink()  # a hotfix has no build, and would replace the built image
     world.transcript.append(f"# work/{role}.mill has the image {tag}")
-    result = world.run(world.bob, f"mill deploy work --var mode={running['web'].mode}")
+    result = world.run(world.bob, f"mill deploy --yes work --var mode={running['web'].mode}")
     source.actions |= {(name, "hotfix", "bob") for name in world.list_services("prod")}
     if result.code == 0 and not re.search(r" (gates?|hold|held)\b", result.text):
         world.report("4-silent-bypass", f"a manual deploy of {service} does not mention the gates")

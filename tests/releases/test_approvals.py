@@ -150,7 +150,7 @@ def test_manual_deploy_past_gates_and_hold_says_so_and_is_recorded(world: StoryW
     world.bob.read("mill git rollback prod")
     assert "prod is held" in world.bob.open_page("/").text
     write_work_tree(world, web="hotfix")
-    for command in ("mill plan work", "mill deploy work"):
+    for command in ("mill plan work", "mill deploy --yes work"):
         output = world.bob.read(command)
         assert "bypasses the release gates of source prod" in output
         assert "bypasses the hold of source prod" in output
@@ -242,7 +242,7 @@ def test_approval_during_a_hold_says_that_a_committed_hotfix_deploys(world: Stor
     release(world, web="v2")
     world.bob.read("mill git rollback prod")
     write_work_tree(world, web="hotfix")
-    world.bob.read("mill deploy work")
+    world.bob.read("mill deploy --yes work")
     commit = push(world, "Commit the hotfix", web="hotfix")
     world.settle()
     form = find_form(world.ada.open_page("/sources"), "/sources/prod/release")

@@ -31,7 +31,7 @@ def test_warning_of_a_build_is_shown_for_a_commit_and_a_manual_deploy(tmp_path: 
         deploy = stack.reader.get_json("/v1/deploys")["deploys"][0]["id"]
         assert stack.user.read(f"mill deploy-show {deploy} -f").count(WARNING) == 1
         stack.edit("fix", "app")
-        assert stack.run("mill deploy").text.count(f"warning: {WARNING}") == 1
+        assert stack.run("mill deploy --yes").text.count(f"warning: {WARNING}") == 1
 
 
 @pytest.mark.slow

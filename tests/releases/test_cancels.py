@@ -44,7 +44,7 @@ def test_advised_retry_deploys_a_good_release(tmp_path: Path, gates: str, has_ho
         assert release == "mill git release prod"
         if has_hotfix:
             stack.edit("fix", "db")
-            assert stack.run("mill deploy db.mill --hold").code == 0
+            assert stack.run("mill deploy --yes db.mill --hold").code == 0
             stack.push("Commit the hotfix")
             approve_if_gated(stack)
             stack.settle()
@@ -61,7 +61,7 @@ def test_advised_retry_deploys_a_good_release(tmp_path: Path, gates: str, has_ho
 def test_commit_is_deployed_if_a_hotfix_has_shipped_the_cancelled_changes(tmp_path: Path) -> None:
     with running_stack(tmp_path) as stack:
         cancel_migration(stack)
-        assert stack.run("mill deploy").code == 0
+        assert stack.run("mill deploy --yes").code == 0
         stack.push("post", "blog")
         stack.settle()
         assert stack.is_serving("blog", "post")
@@ -72,7 +72,7 @@ def test_discard_does_not_deploy_the_cancelled_changes(tmp_path: Path) -> None:
         cancel_migration(stack)
         stack.push("post", "blog")
         stack.edit("fix", "db")
-        assert stack.run("mill deploy db.mill").code == 0
+        assert stack.run("mill deploy --yes db.mill").code == 0
         assert stack.run("mill hotfix discard db").code == 0
         stack.settle()
         assert stack.list_serving("web") == stack.list_serving("db") == {frozenset({"v1"})}
@@ -244,7 +244,7 @@ def test_hold_works_while_a_hotfix_builds(tmp_path: Path) -> None:
             stack.faults.clear()
 
         stack.cluster.loop.start_in(None, cancel_build())
-        assert stack.run("mill deploy").code != 0, statuses
+        assert stack.run("mill deploy --yes").code != 0, statuses
         stack.push("fix")
         stack.settle()
         assert stack.list_serving("web") == {frozenset({"v1"})}

@@ -144,7 +144,7 @@ def test_refused_hotfix_is_deployed_if_it_is_requested_again(stack: Stack) -> No
     start_slow_migration(stack)
     stack.edit("fix", "blog")
     assert "in migrate, web, worker" in stack.run("mill deploy").stderr
-    assert "lacks 1 commit" in stack.run("mill deploy").text
+    assert "lacks 1 commit" in stack.run("mill deploy --yes").text
     assert stack.is_serving("blog", "fix")
 
 
@@ -152,7 +152,7 @@ def test_hotfix_that_has_the_newer_release_is_deployed_after_it(stack: Stack) ->
     start_slow_migration(stack)
     stack.git("checkout", "-q", "main")
     stack.edit("fix", "app")
-    assert stack.run("mill deploy").code == 0
+    assert stack.run("mill deploy --yes").code == 0
 
 
 @pytest.mark.parametrize(("change", "path", "code"), [("edit", "app.mill", 0), ("remove", ".", 6)])
@@ -168,7 +168,7 @@ def test_release_during_the_build_refuses_only_a_hotfix_that_undoes_it(
     stack.edit("fix", "app")
     stack.faults["build", "fix"] = Fault("hang")
     stack.cluster.loop.call_later(20, stack.faults.clear)
-    assert stack.run(f"mill deploy {path}").code == code
+    assert stack.run(f"mill deploy --yes {path}").code == code
     assert frozenset({"v1"}) not in stack.list_serving("blog")
 
 
@@ -190,10 +190,10 @@ def test_queued_hotfix_never_undoes_the_hotfix_that_it_waited_for(
     else:
         stack.git("checkout", "-q", ".")
     stack.edit("login", "app")
-    result = stack.run("mill deploy --hold")
+    result = stack.run("mill deploy --yes --hold")
     assert stack.is_serving("blog", "cart")
     assert result.code == (0 if has_first_fix else 6)
-    assert stack.run("mill deploy --hold").code == 0
+    assert stack.run("mill deploy --yes --hold").code == 0
     assert stack.is_serving("web", "login")
 
 
@@ -202,10 +202,10 @@ def test_slow_discard_never_ends_a_hotfix_that_goes_live_meanwhile(
     stack: Stack, migration_s: int
 ) -> None:
     stack.edit("cart", "app", "blog")
-    assert stack.run("mill deploy --hold").code == 0
+    assert stack.run("mill deploy --yes --hold").code == 0
     stack.edit("tax", "app")
     stack.faults["migrate", "tax"] = Fault("hang")
-    assert stack.run("mill deploy --hold --detach").code == 0
+    assert stack.run("mill deploy --yes --hold --detach").code == 0
     stack.wait_until(lambda: stack.has_container("migrate", "tax"), "the hotfix migrates")
     stack.cluster.loop.call_later(migration_s, stack.faults.clear)
     stack.git("reset", "-q", "--hard")
@@ -222,7 +222,7 @@ def test_second_hotfix_warns_only_of_the_changes_that_it_loses(stack: Stack) -> 
     stack.edit("tax", "app")
     stack.git("add", "-A")
     stack.git("commit", "-qm", "Fix the cart")
-    assert stack.run("mill deploy --hold").code == 0
+    assert stack.run("mill deploy --yes --hold").code == 0
     stack.edit("login", "app")
     plan = stack.run("mill plan").text
     assert "replaces" not in plan

@@ -71,7 +71,7 @@ def test_three_failures_roll_back_even_beyond_the_first_minute(
         site.release("v2")
     else:
         site.stack.edit("v2", "app")
-        assert site.stack.run("mill deploy").code == 0
+        assert site.stack.run("mill deploy --yes").code == 0
     site.stack.settle()
     # The failures of a worker do not undo the hotfix of a service with visitors.
     assert site.list_running() == ["v2" if (how, service) == ("hotfix", "worker") else "v1"]

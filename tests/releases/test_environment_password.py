@@ -47,7 +47,7 @@ def list_open_paths(stack: Stack, host: str = "staging.example.com") -> set[str]
 
 def add_service_by_hand(stack: Stack) -> None:
     (stack.checkout / "extra.mill").write_text(EXTRA)
-    result = stack.run("mill deploy --environment staging")
+    result = stack.run("mill deploy --yes --environment staging")
     assert result.code == 0, result.text
     (stack.checkout / "extra.mill").unlink()
 

@@ -61,9 +61,9 @@ def break_worker_in_every_version(stack: Stack) -> None:
     ("command", "was_failing"),
     [
         ("mill git rollback prod", False),
-        ("mill deploy --hold", True),
+        ("mill deploy --yes --hold", True),
         pytest.param("mill rollback web worker", True, marks=soak),
-        pytest.param("mill deploy", False, marks=soak),
+        pytest.param("mill deploy --yes", False, marks=soak),
     ],
 )
 def test_crashing_worker_only_keeps_an_emergency_action_from_passing(
@@ -89,7 +89,7 @@ def test_hotfix_is_reported_as_gone_if_its_web_service_fails_after_its_worker(st
     add_receiver(stack)
     stack.faults["worker", "fix"] = CRASH_LOOP
     stack.edit("fix", "app")
-    assert not stack.run("mill deploy --hold").code
+    assert not stack.run("mill deploy --yes --hold").code
     hotfix = stack.reader.get_json("/v1/deploys")["deploys"][0]["id"]
     stack.cluster.wait(WATCH_S - 3)
     stack.crash("web", "fix")
@@ -110,11 +110,11 @@ def test_advised_commands_work_around_a_worker_that_fails_in_every_version(stack
     assert stack.list_serving("web") == stack.list_serving("blog") == {frozenset({"v1"})}
 
     stack.edit("fix", "app")
-    text = stack.run("mill deploy").text
+    text = stack.run("mill deploy --yes").text
     follow_advice(stack, text[text.index("failing too") :])
     (setting,) = re.findall(r"set `(.*)`", text)
     (stack.checkout / "app.mill").write_text(MANIFEST.replace('["work"]', f'["work"]; {setting}'))
-    assert not stack.run("mill deploy").code
+    assert not stack.run("mill deploy --yes").code
     assert stack.is_serving("web", "fix")
 
 
@@ -152,8 +152,8 @@ def test_advice_on_a_failing_worker_on_every_node_gives_a_valid_manifest(tmp_pat
         break_worker_in_every_version(stack)
         stack.edit("fix", "app")
         ((new, old),) = re.findall(
-            "set `(.*)` there, in place of `(.*)`", stack.run("mill deploy").text
+            "set `(.*)` there, in place of `(.*)`", stack.run("mill deploy --yes").text
         )
         (stack.checkout / "app.mill").write_text(manifest.replace(old, new))
-        assert not stack.run("mill deploy").code
+        assert not stack.run("mill deploy --yes").code
         assert stack.is_serving("web", "fix")

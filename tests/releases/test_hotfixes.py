@@ -39,7 +39,7 @@ def hotfix(world: StoryWorld, options: str = "", setting: str = "", **changes: s
     Path("work").mkdir(exist_ok=True)
     for name, data in replace(world.forge.head.files, **changes).render().items():
         Path("work", name).write_bytes(data.replace(b'"web" {', b'"web" {\n' + setting.encode()))
-    run(world, f"mill deploy work {options}")
+    run(world, f"mill deploy --yes work {options}")
     return [d["id"] for d in world.list_deploys() if d["origin"]["kind"] == "manual"][-1]
 
 

@@ -77,7 +77,7 @@ def test_discard_ends_only_the_change_that_its_page_showed(tmp_path: Path) -> No
         assert stack.run("mill scale blog=2").code == 0
         outdated = find_form(stack.user.open_page("/services/blog"), "/discard/")
         stack.edit("fix", "blog")
-        assert stack.run("mill deploy").code == 0
+        assert stack.run("mill deploy --yes").code == 0
         stack.settle()
         assert stack.user.submit(outdated).status_code == 409
         assert stack.is_serving("blog", "fix")

@@ -78,7 +78,7 @@ def assert_refused(stack: Stack, request: str, reason: str) -> None:
 
 def deploy_hotfix_of_blog(stack: Stack) -> None:
     stack.edit("fix", "blog")
-    assert stack.run("mill deploy blog.mill --hold").code == 0
+    assert stack.run("mill deploy --yes blog.mill --hold").code == 0
     stack.git("checkout", "-q", ".")
 
 
@@ -144,7 +144,7 @@ def test_commit_waits_until_its_files_can_be_compared_with_a_hotfix(stack: Stack
         return run_query(query, *arguments)
 
     stack.edit("fix", "app")
-    assert stack.run("mill deploy app.mill --hold").code == 0
+    assert stack.run("mill deploy --yes app.mill --hold").code == 0
     stack.settle()
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(outside, "run_query", fail_listings)
@@ -158,7 +158,7 @@ def test_commit_waits_until_its_files_can_be_compared_with_a_hotfix(stack: Stack
 def test_discard_does_not_deploy_a_head_that_would_undo_another_hotfix(stack: Stack) -> None:
     deploy_hotfix_of_blog(stack)
     stack.edit("urgent", "app")
-    assert stack.run("mill deploy app.mill --hold").code == 0
+    assert stack.run("mill deploy --yes app.mill --hold").code == 0
     stack.git("clean", "-qf")
     stack.settle()
     stack.push("v2", "app")  # not built yet, so admission would let it start
@@ -189,7 +189,7 @@ def test_discard_is_refused_if_another_hotfix_is_deployed_while_it_plans(stack: 
     stack.push("v2", "blog")
     stack.settle()
     stack.edit("urgent", "app")
-    assert stack.run("mill deploy app.mill --hold --detach").code == 0
+    assert stack.run("mill deploy --yes app.mill --hold --detach").code == 0
     stack.registry.fault = "slow"
     assert_refused(stack, "/v1/hotfixes/blog/discard", "another hotfix has been deployed")
     stack.registry.fault = ""

@@ -75,7 +75,7 @@ def test_release_is_refused_after_any_change_during_its_question(tmp_path: Path)
 
         def hold_again() -> None:
             stack.edit("fix", "db")
-            deploy = stack.user.read_json("mill deploy db.mill --detach")["id"]
+            deploy = stack.user.read_json("mill deploy --yes db.mill --detach")["id"]
             stack.user.read(f"mill cancel {deploy} --hold")
 
         def suspend() -> None:
@@ -176,7 +176,7 @@ def test_commits_that_keep_or_contain_a_hotfix_are_released(tmp_path: Path) -> N
     with running_stack(tmp_path) as stack:
         stack.user.read("mill git gate prod --approval")
         stack.edit("fix", "app")
-        assert stack.run("mill deploy --hold").code == 0
+        assert stack.run("mill deploy --yes --hold").code == 0
         stack.git("clean", "-qf")
         for change, part in (("post", "blog"), ("fix", "app")):
             stack.push(change, part)
@@ -256,7 +256,7 @@ def test_release_waits_quietly_for_a_slow_fetch(tmp_path: Path) -> None:
 def test_release_without_a_question_prints_each_warning_once(tmp_path: Path) -> None:
     with running_stack(tmp_path) as stack:
         stack.edit("fix", "app")
-        assert stack.run("mill deploy").code == 0
+        assert stack.run("mill deploy --yes").code == 0
         stack.git("clean", "-qf")
         stack.user.read("mill git gate prod --approval")
         commit = stack.push("post", "blog")

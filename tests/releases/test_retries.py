@@ -82,7 +82,7 @@ def test_build_over_a_limit_or_failed_start_is_not_retried(world: RetryWorld, ve
     assert world.describe_source() == status
 
 
-@pytest.mark.parametrize("command", ["mill git rollback prod", "mill deploy worker.mill"])
+@pytest.mark.parametrize("command", ["mill git rollback prod", "mill deploy --yes worker.mill"])
 def test_retry_is_dropped_after_a_users_deploy(world: RetryWorld, command: str) -> None:
     world.push(web="v2")
     world.fail_builds()

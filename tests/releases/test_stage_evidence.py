@@ -21,7 +21,7 @@ def deploy_worker(world: StoryWorld, tag: str) -> None:
     Path("work").mkdir(exist_ok=True)
     for name, data in world.forge.head.files.render().items():
         Path("work", name).write_bytes(data.replace(b"worker:v1", f"worker:{tag}".encode()))
-    assert "ends the watch" not in world.bob.read("mill deploy work --environment staging")
+    assert "ends the watch" not in world.bob.read("mill deploy --yes work --environment staging")
 
 
 def push(world: StoryWorld, **tags: str) -> None:

@@ -154,7 +154,7 @@ def test_commit_to_the_worker_leaves_the_watch_its_rollback(stack: Stack) -> Non
 def test_committed_hotfix_strands_no_other_service(stack: Stack) -> None:
     release(stack, "v2", "app", "blog")
     stack.edit("fix", "app")
-    assert not stack.run("mill deploy").code
+    assert not stack.run("mill deploy --yes").code
     release(stack, "fix")
     assert wait_for_result(stack) == "passed"
 

@@ -69,7 +69,7 @@ def test_alarm_and_wait_name_depends_on_if_the_worker_was_waiting(tmp_path: Path
 
         stack.faults["web", "fix"] = NEVER_HEALTHY
         stack.edit("fix", "app")
-        assert stack.run("mill deploy").code
+        assert stack.run("mill deploy --yes").code
         assert advice in stack.run("mill alarms").text
 
 
@@ -77,7 +77,7 @@ def test_worker_waits_only_for_a_new_version_and_only_while_it_works(tmp_path: P
     with running_stack(tmp_path, files={"app.mill": MANIFEST}) as stack:
         assert measure_worker_delay_s(stack) < 1, "a first deploy replaces nothing"
         stack.edit("fix", "app")
-        assert not stack.run("mill deploy").code
+        assert not stack.run("mill deploy --yes").code
         assert STEP_S <= measure_worker_delay_s(stack) < 2 * STEP_S
         assert not stack.run("mill rollback web worker").code
         assert measure_worker_delay_s(stack) < 1
@@ -86,7 +86,7 @@ def test_worker_waits_only_for_a_new_version_and_only_while_it_works(tmp_path: P
         assert measure_worker_delay_s(stack) < 1
         stack.cluster.wait(8)
         stack.faults.clear()
-        assert not stack.run("mill deploy").code
+        assert not stack.run("mill deploy --yes").code
         assert measure_worker_delay_s(stack) < 1
 
 
@@ -98,7 +98,7 @@ def test_failed_deploy_names_the_worker_that_it_ran(tmp_path: Path) -> None:
         alarms = stack.run("mill alarms").text
         assert "worker ran the version of" in alarms
         assert "none:" not in alarms
-        text = stack.run("mill deploy").text
+        text = stack.run("mill deploy --yes").text
         assert "): any changes by worker remain" in text
         assert "still waiting" not in text
 

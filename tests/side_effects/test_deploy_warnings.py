@@ -41,7 +41,7 @@ service "db" {
 """
 
 
-def list_warnings(world: World, command: str = "mill deploy") -> str:
+def list_warnings(world: World, command: str = "mill deploy --yes") -> str:
     return filter_warnings(world.run(command))
 
 
@@ -91,13 +91,13 @@ def test_deploy_names_the_directory_of_a_stack_that_it_takes_over(world: World) 
 def test_hotfix_names_what_it_bypasses_keeps_and_leaves_behind(world: World) -> None:
     world.run("mill scale worker=3")
     world.edit("shop/db.mill", "db:15", "postgres:16")
-    output = world.run("mill deploy")
+    output = world.run("mill deploy --yes")
     assert "\n  this manual deploy bypasses the release gates" in f"\n{output}"
     warnings = filter_warnings(output)
     for text in ("replaces the scaling of worker", "app:1` now points", "not rebuilt"):
         assert text in warnings
     world.edit("shop/db.mill", "postgres:16", "postgres:17")
-    assert "major version" in list_warnings(world, "mill deploy --allow-unsafe db")
+    assert "major version" in list_warnings(world, "mill deploy --yes --allow-unsafe db")
     world.edit("shop/db.mill", 'volume "data"', 'volume "fresh"')
     assert "volume data" in list_warnings(world, "mill deploy --allow-unsafe db")
 
@@ -122,7 +122,7 @@ def test_deploy_warns_about_settings_that_may_not_work(
             assert text in list_warnings(world, "mill deploy ../tool")
 
     world.edit("shop/app.mill", 'WEB = "1"', 'WEB = "https://pay.shop.example.com"')
-    assert "pay.shop.example.com" in list_warnings(world, "mill deploy --environment staging")
+    assert "pay.shop.example.com" in list_warnings(world, "mill deploy --yes --environment staging")
 
 
 def test_deploy_warns_about_what_it_finds_while_it_runs(world: World) -> None:
@@ -139,7 +139,7 @@ def test_deploy_warns_about_what_it_finds_while_it_runs(world: World) -> None:
     )
     kept = world.reader.read_json("mill deploy-show")["warnings"]
     assert "HEALTHCHECK" in str(kept)
-    staged = list_warnings(world, "mill deploy --environment staging")
+    staged = list_warnings(world, "mill deploy --yes --environment staging")
     assert "answers 503" not in staged, "that route belongs to another deploy"
     assert not list_missing(
         staged,
@@ -189,7 +189,7 @@ def test_deploy_names_the_changed_inputs_of_an_image_that_it_keeps(world: World)
 def test_rollback_of_a_hotfix_advises_no_revert(world: World) -> None:
     for value in "23":
         world.edit("shop/app.mill", f'WORKER = "{int(value) - 1}"', f'WORKER = "{value}"')
-        world.run("mill deploy")
+        world.run("mill deploy --yes")
     output = world.run("mill rollback worker")
     world.cluster.wait(60)
     output += world.run("mill alarms", "mill rollback worker --hold")

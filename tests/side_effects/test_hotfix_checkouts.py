@@ -143,7 +143,7 @@ def test_untracked_directory_is_listed_once_after_the_tracked_files(shop: World)
     shop.write({f"shop/web/cache/{number % 3}/{number}": "" for number in range(60)})
     shop.write(FIX | {"shop/web/src/a.sql": "", "shop/web/src/b.sql": ""})
     plan = shop.run("mill plan")
-    shop.run("mill deploy")
+    shop.run("mill deploy --yes")
     for output in (plan, shop.run("mill hotfix list")):
         names = dict.fromkeys(re.findall(r"shop/web/([\w./]+)", output))
         assert list(names) == ["src/cart.py", "cache/", "src/a.sql", "src/b.sql"]

@@ -78,7 +78,7 @@ class Shop(World):
         self.git("checkout", "-qB", "hotfix", self.live)
         self.write({f"shop/{name}.py": text for name, text in ({"cart": "fixed"} | files).items()})
         self.git("add", "shop/*.py")
-        output = self.run(f"mill deploy {options}")
+        output = self.run(f"mill deploy --yes {options}")
         self.git("commit", "-qam", "Fix the cart")
         self.git("checkout", "-q", "main")
         return output
@@ -144,7 +144,7 @@ def test_author_and_colleagues_see_what_a_hotfix_changes(
         patch.setattr(io, "TextIOWrapper", Terminal)
         patch.setattr("sys.stdin", Terminal(io.BytesIO(b"n\n")))
         outputs.append(shop.run("mill deploy", may_fail=True))
-    outputs.append(shop.run("mill deploy", user=shop.create_user("ada")))
+    outputs.append(shop.run("mill deploy --yes", user=shop.create_user("ada")))
     for output in outputs:
         assert f"of web differs from {shop.live[:7]} in: env.POOL, {', '.join(files)}" in output
         assert "git does not track: shop/draft.sql;" in output
@@ -204,7 +204,7 @@ def test_hotfix_and_rollback_say_each_thing_once_on_a_terminal(shop: Shop) -> No
     assert "is not undone" in warning
     assert "must keep" in warning
     assert sum("migration" in line for line in piped.splitlines()) == 2
-    assert "web: scheduled on" in shop.run("mill deploy")
+    assert "web: scheduled on" in shop.run("mill deploy --yes")
     for command in ("mill rollback web --hold", "mill git rollback prod --yes"):
         lines = run_on_terminal(shop, command)
         assert sum(bool(re.search(r"(?<!rolled) back to ", line)) for line in lines) == 1
@@ -438,7 +438,7 @@ def test_hotfix_of_only_untracked_files_is_held_for_them(shop: Shop) -> None:
     shop.commit(tax="second")
     shop.git("checkout", "-q", shop.live)
     shop.write({"shop/patch.py": "fixed"})
-    shop.run("mill deploy")
+    shop.run("mill deploy --yes")
     shop.assert_held()
     shop.git("checkout", "-q", "main")
     shop.commit()

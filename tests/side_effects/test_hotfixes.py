@@ -42,7 +42,7 @@ def test_hotfix_of_one_file_gets_the_variables_that_it_declares(world: World) ->
         world.run("mill deploy app.mill --environment staging")
         assert "no file declares it" in world.run("mill deploy db.mill --var mode=a", may_fail=True)
     with world.expect("db:container.{alloc,env}", in_history("db")):
-        world.run("mill deploy db.mill --var cache=huge")
+        world.run("mill deploy --yes db.mill --var cache=huge")
     assert "huge" in str(world.observe()["db:container.env"])
 
 
@@ -52,7 +52,7 @@ def test_hotfix_does_not_restore_a_variable_that_was_rolled_back(world: World) -
     with world.expect(SITE_REBUILT, in_history("site")):
         assert "--var cache=" in world.run("mill deploy")
         fix_site(world, "second fix")
-        world.run("mill deploy")
+        world.run("mill deploy --yes")
 
 
 def test_hotfix_of_a_project_gets_its_variables_and_its_commit(world: World) -> None:
@@ -122,7 +122,7 @@ def test_hotfix_names_the_commits_that_it_adds_and_their_migration(
         patch.setattr(io, "TextIOWrapper", Terminal)
         patch.setattr("sys.stdin", Terminal(io.BytesIO(b"n\n")))
         outputs.append(world.run("mill deploy", may_fail=True))
-    outputs += [world.run("mill deploy --detach"), world.run("mill deploy-show")]
+    outputs += [world.run("mill deploy --yes --detach"), world.run("mill deploy --yes-show")]
     for output in outputs:
         assert f'adds 1 commit that source prod does not run: {world.waiting[:7]} "Add' in output
         assert "runs the task migrate" in output
@@ -166,6 +166,6 @@ def test_hotfix_names_the_changes_of_others_that_it_replaces(world: World) -> No
     fix_site(world, "first page")
     world.edit("shop/db.mill", 'DB = "1"', 'DB = "2"')
     assert "replaces" not in world.run("mill plan db.mill")
-    for output in (world.run("mill plan"), world.run("mill deploy")):
+    for output in (world.run("mill plan"), world.run("mill deploy --yes")):
         assert "replaces the hotfix of site by ada (d-" in output
         assert "replaces the scaling of worker by ada" in output

@@ -194,7 +194,7 @@ def test_build_gets_the_same_rule_for_its_base_images(world: World) -> None:
     world.run("mill git sync prod")
     for text, caller in (("limited", user), ("unlimited", world.admin)):
         world.write({"shop/site/page": text})
-        world.run("mill deploy", user=caller)
+        world.run("mill deploy --yes", user=caller)
     *limited, unlimited = requests
     assert (len(limited), unlimited.bound) == (2, ())
     images = world.cluster.processes[world.cluster.log.leader].node.ledger.state.images
@@ -218,7 +218,7 @@ def test_stack_keeps_the_repositories_that_it_runs_and_gains_no_other(world: Wor
     ):
         assert not is_deployed(world, f'image = "{first}"', "prod")
         assert "ask an admin to deploy photos" in get_source(world, "prod")["reason"]
-        world.run("mill deploy")
+        world.run("mill deploy --yes")
         assert is_deployed(world, f'image = "{first}"', "prod")
         write(world, f'image = "{second}"')
         world.run("mill plan", user=user)

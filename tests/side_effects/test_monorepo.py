@@ -93,7 +93,7 @@ def test_rollback_and_hotfix_are_unaffected_by_many_commits_of_a_neighbour(repo:
     with repo.expect_work("", "api"):
         repo.run("mill rollback api --yes")
     repo.change(api="fixed")
-    repo.run("mill deploy")
+    repo.run("mill deploy --yes")
     for number in range(RETAINED_REVISIONS + 1):
         with repo.expect_work("web", "web"):
             repo.commit(api="bad", web=f"after-{number}")
@@ -383,4 +383,4 @@ def test_failed_build_names_its_service_once(repo: Monorepo) -> None:
     repo.commit(web="typo")
     assert "web cannot be built: RUN make" in repo.show_source()["reason"]
     assert "web cannot be built: RUN make" in repo.run("mill status", may_fail=True)
-    assert "web: failed: cannot be built: RUN make" in repo.run("mill deploy", may_fail=True)
+    assert "web: failed: cannot be built: RUN make" in repo.run("mill deploy --yes", may_fail=True)

@@ -81,7 +81,7 @@ ROWS = (
     Row("mill git previews prod --off", "*-idea:* prod:sources.previews api.key:secrets.used_by"),
     Row("mill git set prod --var cache=b", "db:* prod:sources.variables", STATUS),
     Row("mill git rollback prod", "db:*", STATUS),
-    Row("mill deploy db.mill --var cache=c", "db:*", STATUS),
+    Row("mill deploy --yes db.mill --var cache=c", "db:*", STATUS),
     Row("mill rollback db --to 1", "db:*", STATUS),
     Row("POST /v1/services/db/rollback-with-data {}", error="no upgrade of it has a backup"),
     Row(f"mill git add other {REPOSITORY} --suspended", "other:sources.*"),

@@ -52,7 +52,7 @@ def test_each_commit_and_hotfix_is_announced_once(tmp_path: Path) -> None:
 
         shop.edit("shop/app.mill", '"2"', '"3"')
         shop.git("commit", "-qam", "Fix the pool")
-        shop.run("mill deploy", user=shop.create_user("ada"))
+        shop.run("mill deploy --yes", user=shop.create_user("ada"))
         cluster.loop.run(cluster.kill_leader(0))
         (message,) = take_messages(shop)
         assert "prod: hotfix d-" in message

@@ -203,7 +203,9 @@ def test_revert_waits_until_the_data_is_restored(apps: AppWorld, way: str) -> No
     assert "did not start" not in apps.mill("alarms")
 
 
-@pytest.mark.parametrize("way", ["setting", "deploy", "rollback wiki", "git sync prod --retry"])
+@pytest.mark.parametrize(
+    "way", ["setting", "deploy --yes", "rollback wiki", "git sync prod --retry"]
+)
 def test_old_image_can_still_be_deployed_on_purpose(apps: AppWorld, way: str) -> None:
     roll_forward(apps)
     assert_revert_is_refused(apps)

@@ -42,7 +42,9 @@ def test_only_container_with_a_database_is_replaced_only_with_consent(world: Wor
     assert world.observe()["worker:container.alloc"] == before
 
     world.run("mill restart web", "mill restart web-idea", "mill scale worker=2")
-    world.run("mill scale worker=1", "mill deploy --allow-unsafe worker", "mill rollback worker")
+    world.run(
+        "mill scale worker=1", "mill deploy --yes --allow-unsafe worker", "mill rollback worker"
+    )
     world.run("mill restart worker --allow-unsafe worker")
     for fault in ("silent", "unknown method"):
         answer_searches(world, fault)

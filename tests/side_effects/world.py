@@ -178,7 +178,7 @@ class World:
         """Deploy the checkout's files as a `commit` or a `hotfix`, and return the record."""
         if way == "commit":
             return self.release()
-        self.run("mill deploy")
+        self.run("mill deploy --yes")
         return self.reader.read("mill deploy-show")
 
     def run(self, *commands: str, user: User | None = None, may_fail: bool = False) -> str:

@@ -48,6 +48,7 @@ AllowUnsafeParam = Annotated[
         "A service that this deploy may separate from its data; may be repeated", is_audited=True
     ),
 ]
+DANGERS = ("hotfix", "takeover", "prune")
 MAX_DEPLOY_LIMIT = 1_000
 _Also = Annotated[
     tuple[str, ...], Query("Another service to include in the same deploy; may be repeated")
@@ -119,6 +120,10 @@ class StartDeploy(DeployCall, frozen=True):
     checkout: str = ""
     hold: Annotated[bool, Query("Keep this hotfix until a commit has its changes")] = False
     allow_unsafe: AllowUnsafeParam = ()
+    refuse: Annotated[
+        tuple[str, ...],
+        Query("A danger that `mill deploy` refuses without `--yes`; may be repeated", DANGERS),
+    ] = ()
 
 
 class ListDeploys(Call[DeployList], frozen=True):

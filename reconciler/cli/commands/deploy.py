@@ -5,6 +5,7 @@ progress.
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import os
 import re
 import sys
@@ -16,14 +17,13 @@ import msgspec
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from reconciler.api.calls.deploys import RestartServices, RollbackServices, ShowDeploy
+from reconciler.api.calls.deploys import DANGERS, RestartServices, RollbackServices, ShowDeploy
 from reconciler.api.calls.plans import PlanDeploy, PlanServiceRollback, PlanSourceCommit
 from reconciler.api.calls.routes import ListRoutes
 from reconciler.api.calls.services import ListServices
 from reconciler.api.calls.sources import ListSources
-from reconciler.api.client import DeployOptions, build_manifest_call
+from reconciler.api.client import DeployOptions, build_manifest_call, describe_planned_dangers
 from reconciler.api.deploy_progress_text import WARNING_PREFIX, DeployProgressFormatter
-from reconciler.api.types.plans import DeployPlanResponse
 from reconciler.api.types.rows import RollbackServiceRequest
 from reconciler.api.types.upgrades import RollbackWithDataRequest
 from reconciler.cli.api_requests import run_with_client, send_call
@@ -105,9 +105,11 @@ def _manifest_options[F: Callable[..., Any]](command: F) -> F:
 @click.option(
     "--allow-empty",
     is_flag=True,
-    help="Do not ask for confirmation if --prune removes most services",
+    help="Let --prune remove more services than the manifest declares",
 )
-@click.option("-y", "--yes", is_flag=True, help="Do not ask for any confirmation")
+@click.option(
+    "-y", "--yes", is_flag=True, help="Confirm every question, which a script cannot answer"
+)
 @click.option("--detach", is_flag=True, help="Return as soon as the deploy has started")
 @click.option("--no-wait", is_flag=True, help="Fail instead of waiting for a conflicting deploy")
 @click.option("--no-cache", is_flag=True, help="Rebuild every image without the build cache")
@@ -167,16 +169,15 @@ def deploy_manifests(
         hold=hold,
         allow_unsafe=allow_unsafe,
     )
+    unconfirmed = set() if yes else set(DANGERS) - ({"prune"} if allow_empty else set())
     with attach_manifest_excerpts_to_errors(texts):
-        if can_ask(settings) and not yes:
+        if unconfirmed and can_ask(settings):
             plan = send_call(settings, build_manifest_call(PlanDeploy, texts, options)).value
-            if plan.hotfix_warnings:
-                lines = format_warnings(map(sanitize_line, plan.hotfix_warnings))
-                confirm_plan(lines, "Continue?")
-            if settings.is_interactive:
-                _confirm_takeovers(plan)
-                if prune and not allow_empty:
-                    _confirm_prune(plan)
+            if dangers := describe_planned_dangers(plan, unconfirmed):
+                lines = [sanitize_line(line) for lines in dangers.values() for line in lines]
+                confirm_plan(format_warnings(lines), "Continue?")
+                unconfirmed -= dangers.keys()
+        options = dataclasses.replace(options, refuse=tuple(sorted(unconfirmed)))
         manifests.upload_build_contexts(settings, texts)
         if detach:
             return _deploy_detached(settings, texts, options)
@@ -602,31 +603,6 @@ def _fetch_environment_variables(settings: CliSettings, environment: str) -> dic
     if len(matches) != 1:
         matches = [row for row in sources if row.name == environment]
     return matches[0].variables if matches else {}
-
-
-def _confirm_takeovers(plan: DeployPlanResponse) -> None:
-    """Ask for confirmation if the deploy would take over another stack's services or volumes."""
-    if plan.obstacles:
-        return  # only --allow-unsafe lets this deploy pass, so an answer would change nothing
-    for warning in plan.takeovers or ():
-        click.echo(f"  {sanitize_line(warning)}")
-    if plan.takeovers:
-        click.confirm("  Continue?", abort=True)
-
-
-def _confirm_prune(plan: DeployPlanResponse) -> None:
-    """Ask for confirmation if --prune would remove more services than it keeps, which suggests
-    forgotten files. Scripts are never prompted.
-    """
-    planned = plan.services
-    removed = [sanitize_line(service.name) for service in planned if service.action == "remove"]
-    kept_count = sum(service.action in ("update", "unchanged") for service in planned)
-    if len(removed) > kept_count:
-        click.echo(
-            f"  this removes {', '.join(removed)} and keeps {kept_count or 'none'} of the running "
-            "services"
-        )
-        click.confirm("  Continue?", abort=True)
 
 
 def _deploy_detached(

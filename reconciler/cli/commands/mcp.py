@@ -21,7 +21,7 @@ from msgspec import Meta
 
 from reconciler.api.calls.alarms import ListAlarms
 from reconciler.api.calls.cluster import ShowStatus
-from reconciler.api.calls.deploys import ListDeploys, ShowDeploy
+from reconciler.api.calls.deploys import DANGERS, ListDeploys, ShowDeploy
 from reconciler.api.calls.events import ListEvents
 from reconciler.api.calls.nodes import ListNodes
 from reconciler.api.calls.plans import PlanDeploy
@@ -132,6 +132,20 @@ class ManifestToolArguments(ToolArguments, frozen=True):
         return DeployOptions(variables=self.variables, wait=True)
 
 
+class DeployToolArguments(ManifestToolArguments, frozen=True):
+    """Arguments of the `deploy` tool."""
+
+    yes: Annotated[
+        bool, Meta(description="As --yes: the user has confirmed what a refusal has described")
+    ] = False
+
+    @property
+    def deploy_options(self) -> DeployOptions:
+        return DeployOptions(
+            variables=self.variables, wait=True, refuse=() if self.yes else DANGERS
+        )
+
+
 class RollbackToolArguments(ToolArguments, frozen=True):
     """Arguments of the `rollback` tool."""
 
@@ -239,11 +253,11 @@ TOOLS: dict[str, McpTool[Any]] = {
         ManifestToolArguments,
         _rehearse,
     ),
-    "deploy": McpTool[ManifestToolArguments](
+    "deploy": McpTool[DeployToolArguments](
         "Deploy a manifest's services atomically; other services are unchanged. Returns once the "
         "deploy succeeds or is rolled back. If the client disconnects, the deploy continues: call "
         "`deploys` for its outcome.",
-        ManifestToolArguments,
+        DeployToolArguments,
         start_deploy=lambda client, args: client.deploy(args.manifest_files, args.deploy_options),
     ),
     "rollback": McpTool[RollbackToolArguments](

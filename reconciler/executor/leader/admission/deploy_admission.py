@@ -44,6 +44,7 @@ from reconciler.executor.leader.admission.unsafe_deploys import review_unsafe_ch
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm.state import State
 from reconciler.fsm.token_scopes import has_grants
+from reconciler.plan.confirmations import describe_dangers, refuse_dangers
 from reconciler.plan.git_commit_annotations import add_git_commits_to_plan
 from reconciler.plan.plan_json import PlanView
 from reconciler.plan.preview_names import describe_evictions, state_without_previews
@@ -90,10 +91,14 @@ class DeployAdmission(AdmissionDependencies, frozen=True):
         if manifest and manifest.origin.kind == "git":
             looked_up = resolved.looked_up
             planned = await review_commit(planned, manifest, self, looked_up, is_dry_run=is_dry_run)
+        elif manifest:
+            planned = await record_hotfix(planned, manifest, self)
+            # A refused takeover has passed only because the user has named it with --allow-unsafe.
+            takeovers = intent.manifest.takeovers if intent.manifest else ()
+            texts = [takeover.describe() for takeover in takeovers if not takeover.refused]
+            refuse_dangers(describe_dangers(planned.plan.view, texts, manifest.refuse))
         if previews and not is_dry_run:
             raise PreviewsInTheWayError(before, previews)
-        if manifest and manifest.origin.kind != "git":
-            return await record_hotfix(planned, manifest, self)
         return planned
 
     async def admit(

@@ -329,7 +329,7 @@ def _describe_ending(records: Sequence[HotfixRecord]) -> str:
 def _add_warnings(
     planned: PlannedDeploy, changes: Sequence[str], records: Sequence[HotfixRecord]
 ) -> PlannedDeploy:
-    """Add a hotfix's changes and its end to the warnings. Untracked files make a terminal ask."""
+    """Add a hotfix's changes and its end to the warnings. Untracked files need a yes."""
     plan = planned.plan
     questions = list(plan.view.hotfix_warnings or ())
     untracked = dict.fromkeys(

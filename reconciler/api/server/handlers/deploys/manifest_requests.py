@@ -55,6 +55,7 @@ def parse_deploy_request(ctx: RequestContext, call: ManifestCall) -> DeployReque
         listings=call.body.listings,
         hold=isinstance(call, StartDeploy) and call.hold,
         allow_unsafe=parse_allow_unsafe(call.allow_unsafe) if isinstance(call, StartDeploy) else (),
+        refuse=call.refuse if isinstance(call, StartDeploy) else (),
     )
 
 
