@@ -22,11 +22,7 @@ from reconciler.plan.backups.policies import (
     find_backup_policy,
     list_volumes_that_lack_a_store,
 )
-from reconciler.plan.backups.problems import (
-    BackupProblem,
-    find_backup_problems,
-    find_overdue_nightly_backups,
-)
+from reconciler.plan.backups.problems import BackupProblem, find_backup_problems
 from reconciler.plan.backups.verification import (
     find_newest_verified_backup,
     find_verification_problem,
@@ -47,8 +43,7 @@ def evaluate_backup_alarms(
     state: State, observed: AlarmEvaluationInputs, now_ms: int
 ) -> Iterator[Alarm]:
     subjects = {CLUSTER_BACKUP_KEY: "cluster", IMAGES_BACKUP_KEY: "images"}
-    problems = find_backup_problems(state, now_ms)
-    for overdue in (*problems, *find_overdue_nightly_backups(state, now_ms)):
+    for overdue in find_backup_problems(state, now_ms):
         command = (
             ""
             if state.store is None or overdue.volume == CLUSTER_BACKUP_KEY
@@ -81,6 +76,17 @@ def evaluate_backup_alarms(
                     impact=f"the data in {name}, if its disk fails",
                     headline=f"a backup of volume {name} failed its test",
                     command=f"mill volume verify {name}",
+                )
+            if state.store and name in state.backups and (missing := state.backups[name].missing):
+                yield make_alarm(
+                    AlarmKind.BACKUP,
+                    f"{name}:missing",
+                    "failed",
+                    f"the store has lost backups of volume {name}: {format_name_list([*missing])}; "
+                    "check that no lifecycle rule or other program deletes its files",
+                    impact=f"{name} cannot be restored from these backups",
+                    headline=f"backups of volume {name} are missing from the store",
+                    command=f"mill volume backup {name}",
                 )
     if names := list_volumes_that_lack_a_store(state, now_ms):
         yield make_alarm(

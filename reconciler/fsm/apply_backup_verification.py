@@ -33,6 +33,7 @@ def record_backup_verification(state: State, command: c.RecordBackupVerification
             at_ms=state.time_ms,
             settings=command.settings,
             error=command.error,
+            is_read_back=command.is_read_back,
         )
         backups = replace(backups, verification=result, not_verified_reason="")
     if command.follows_migration:
@@ -40,7 +41,11 @@ def record_backup_verification(state: State, command: c.RecordBackupVerification
     if not command.is_automatic:
         return _put(state, command.volume, backups)
     snapshots = tuple(
-        replace(item, verified_ms=state.time_ms, fault=command.error) if item is tested else item
+        replace(
+            item, verified_ms=state.time_ms, fault=command.error, is_read_back=command.is_read_back
+        )
+        if item is tested
+        else item
         for item in backups.snapshots
     )
     return emit_event(

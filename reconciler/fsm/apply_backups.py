@@ -28,6 +28,7 @@ from reconciler.fsm.state_records import (
     BackupSnapshot,
     InactiveVolumeCopy,
     PreviousStoreBackups,
+    RestoreRecord,
     VolumeBackups,
     VolumeRecord,
     volume_dir_name,
@@ -47,6 +48,7 @@ empty.
 STORE_HISTORY_FORMAT = 12
 """The first format version that records which store a backup is in, and a cluster's rivals."""
 MAX_PREVIOUS_STORES = 3
+MAX_RESTORE_RECORDS = 10
 
 
 def set_backup_store(state: State, command: c.SetBackupStore) -> State:
@@ -103,6 +105,7 @@ def _change_store(backups: VolumeBackups, old: str, new: str) -> VolumeBackups:
         snapshots=snapshots,
         previous_stores=previous_stores[-MAX_PREVIOUS_STORES:],
         is_remote=None,
+        missing=(),
     )
 
 
@@ -172,6 +175,7 @@ def begin_backup_job(state: State, command: c.BeginBackupJob) -> State:
         by=command.by,
         is_implied=command.is_implied,
         deploy=command.deploy,
+        method=command.method,
     )
     return _put_backups(
         state,
@@ -187,11 +191,19 @@ def begin_backup_job(state: State, command: c.BeginBackupJob) -> State:
 
 
 def requeue_backup_job(state: State, command: c.RequeueBackupJob) -> State:
-    """Date a dump anew, so that the waiting migrations come before it."""
+    """Date a backup anew, so that the waiting migrations come before it."""
     backups = state.backups.get(command.volume, VolumeBackups())
     if backups.job is None or backups.job.id != command.job:
         raise CommandRejectedError(f"cannot repeat backup job {command.job}: it has ended")
     job = replace(backups.job, since_ms=state.time_ms, has_given_way=True)
+    if command.method:
+        backups = replace(
+            backups,
+            last_method=command.method,
+            skips_long_pause=backups.skips_long_pause or job.method == "long_pause",
+        )
+        warnings = tuple(filter(None, (*job.warnings, command.reason)))
+        job = replace(job, method=command.method, warnings=warnings, has_given_way=False)
     return _put_backups(state, command.volume, replace(backups, job=job))
 
 
@@ -283,7 +295,7 @@ def swap_in_restored_copy(state: State, command: c.ActivateRestoredVolume) -> St
             "restore it again",
         )
     blocking_deploy = find_deploy_blocking_restore(state, record.name)
-    if blocking_deploy not in ("", job.deploy):
+    if blocking_deploy not in ("", job.deploy, command.waiting_deploy):
         raise CommandRejectedError(
             f"cannot replace the volume's data with the restored copy: deploy {blocking_deploy} is "
             f"changing a service that uses volume {record.name}",
@@ -308,11 +320,16 @@ def swap_in_restored_copy(state: State, command: c.ActivateRestoredVolume) -> St
             snapshot=command.backup.id if command.backup else "",
             taken_ms=command.backup.at_ms if command.backup else 0,
             is_rebuild=record.recovery.is_rebuild and record.is_held,
+            is_lost=record.recovery.is_lost and record.is_held,
         )
         record = replace(record, recovery=recovery)
+    backup = command.backup or next((s for s in backups.snapshots if s.id == job.snapshot), None)
+    taken_ms = backup.at_ms if backup and not job.seed_volume else 0
+    restore = RestoreRecord(state.time_ms, taken_ms, job.deploy or None)
     updated = replace(
         backups,
         job=replace(job, swapped=True),
+        restores=(*backups.restores, restore)[-MAX_RESTORE_RECORDS:],
         lineage=command.line,
         made_ms=record.made_ms,
         kept_secrets=command.kept_secrets,
@@ -404,7 +421,9 @@ def end_backup_job(state: State, command: c.EndBackupJob) -> State:
         updated = replace(
             updated,
             snapshots=tuple(
-                replace(snapshot, verified_ms=state.time_ms, fault=command.error)
+                replace(
+                    snapshot, verified_ms=state.time_ms, fault=command.error, is_read_back=False
+                )
                 if snapshot.id == command.checked
                 else snapshot
                 for snapshot in updated.snapshots
@@ -419,6 +438,12 @@ def end_backup_job(state: State, command: c.EndBackupJob) -> State:
             failed_ms=state.time_ms if command.error else 0,
             failure_count=command.failure_count,
         )
+    if job.kind == "backup" and not command.error and command.volume in state.volumes:
+        is_manual = not (job.is_implied or job.deploy)
+        skips_long_pause = backups.skips_long_pause and not is_manual
+        updated = replace(updated, stored_ms=state.time_ms, skips_long_pause=skips_long_pause)
+    if command.missing is not None:
+        updated = replace(updated, missing=command.missing)
     if command.is_remote is not None:
         updated = replace(updated, is_remote=command.is_remote)
     if command.volume == IMAGES_BACKUP_KEY:
@@ -553,6 +578,7 @@ def _merge_snapshots(
             snapshot,
             verified_ms=recorded_by_id[snapshot.id].verified_ms,
             fault=recorded_by_id[snapshot.id].fault,
+            is_read_back=recorded_by_id[snapshot.id].is_read_back,
             bytes=snapshot.bytes or recorded_by_id[snapshot.id].bytes,
         )
         if snapshot.id in recorded_by_id

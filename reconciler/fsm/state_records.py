@@ -1863,6 +1863,8 @@ class VolumeRecovery(ImmutableRecord, frozen=True, kw_only=True):
     by: str = ""
     is_rebuild: bool = added_in_format(12, False)
     """The rebuild of the cluster brings this data back, and so repeats the migrations it lacks."""
+    is_lost: bool = ignorable_by_older_nodes(False)
+    """The same, for a volume that was declared lost."""
 
 
 FIRST_START_FORMAT = 12
@@ -1981,6 +1983,8 @@ class BackupSnapshot(ImmutableRecord, frozen=True, kw_only=True):
     """mill made it without a `schedule`."""
     is_unpaused: bool = ignorable_by_older_nodes(False)
     """Its files were in use while they were copied."""
+    is_read_back: bool = ignorable_by_older_nodes(False)
+    """Its last test only read its data."""
 
 
 class RestoredCopy(ImmutableRecord, frozen=True, since=17):
@@ -1989,6 +1993,20 @@ class RestoredCopy(ImmutableRecord, frozen=True, since=17):
     lineage: str
     made_ms: int
     kept_secrets: tuple[bytes, ...]
+
+
+BackupMethod = Literal["", "dump", "long_pause", "unpaused"]
+"""How a volume without a `backup` block is backed up; "" is a copy with the short pause."""
+
+
+class RestoreRecord(ImmutableRecord, frozen=True):
+    """A restore that gave a volume the data of `taken_ms`, which is 0 if that is unknown or another
+    volume's. `deploy` is set for a rollback with data.
+    """
+
+    at_ms: int
+    taken_ms: int
+    deploy: str | None = None
 
 
 class BackupJob(
@@ -2036,6 +2054,7 @@ class BackupJob(
     """Set once such a rollback's restore is complete."""
     cancellation: Cancellation | None = added_in_format(18, None)
     """Once this is set, the job cannot replace the volume's data, and the leader stops it."""
+    method: BackupMethod = ignorable_by_older_nodes("")
 
 
 class PreviousStoreBackups(ImmutableRecord, frozen=True, since=12):
@@ -2070,6 +2089,7 @@ class BackupVerification(ImmutableRecord, frozen=True, kw_only=True, since=12):
     at_ms: int
     settings: str = ""
     error: str = ""
+    is_read_back: bool = ignorable_by_older_nodes(False)
 
 
 class VolumeBackups(
@@ -2120,6 +2140,16 @@ class VolumeBackups(
     """The nonces of the secret versions that were an account's password after the last restore."""
     failure_count: int = ignorable_by_older_nodes(0)
     """How many backups have failed in a row; 0 if the last one is not to be retried."""
+    stored_ms: int = ignorable_by_older_nodes(0)
+    """When the last backup was stored, by the leader's clock. A snapshot has its node's time."""
+    last_method: BackupMethod = ignorable_by_older_nodes("")
+    """The last method that a backup went on to."""
+    skips_long_pause: bool = ignorable_by_older_nodes(False)
+    """The long pause was too short, and no user's backup has succeeded since."""
+    missing: tuple[str, ...] = ignorable_by_older_nodes(())
+    """The backups that the last listing of the store should have shown, but did not."""
+    restores: tuple[RestoreRecord, ...] = ignorable_by_older_nodes(())
+    """The latest restores, oldest first."""
 
     @property
     def newest_snapshot(self) -> BackupSnapshot | None:

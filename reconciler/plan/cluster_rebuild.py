@@ -25,8 +25,10 @@ from reconciler.plan.backups.restore_warnings import (
     find_migrations_newer_than,
     list_differences_from_backup,
     warn_about_secrets_newer_than_backup,
+    warn_about_unpaused_backup,
 )
 from reconciler.plan.backups.restored_passwords import find_outdated_passwords, list_kept_secrets
+from reconciler.plan.backups.undone_migrations import list_task_volumes
 from reconciler.plan.capacity import find_node_for_replica_or_none, find_node_for_task_run
 from reconciler.plan.deploy_plan import group_by_dependency_level
 from reconciler.plan.maintenance import format_maintenance_warning, list_maintenance_modes
@@ -113,8 +115,8 @@ def assess_rebuild(state: State, now_ms: int) -> list[RebuildItem]:
 
 
 def list_migrations_to_repeat(state: State) -> list[TaskSpec]:
-    """Return the `before` tasks that last succeeded after the backup of a restored volume of their
-    `depends_on`, in the order in which they run.
+    """Return the `before` tasks that last succeeded after the backup of a restored volume that
+    they work on, in the order in which they run.
     """
     if state.restore is None or not state.restore.is_rebuild:
         return []
@@ -125,12 +127,11 @@ def list_migrations_to_repeat(state: State) -> list[TaskSpec]:
         and (spec := state.task_specs[task.spec_hash]).run == "before"
         and task.owner not in state.preview_sources
         and any(
-            (record := state.volumes.get(volume.name))
+            (record := state.volumes.get(volume))
             and record.recovery
             and record.recovery.is_rebuild
             and 0 < record.recovery.taken_ms < task.succeeded_ms
-            for service in spec.depends_on
-            for volume in persistent_volumes(state.live_spec(service))
+            for volume in list_task_volumes(state, spec)
         )
     }
     levels = group_by_dependency_level({name: spec.depends_on for name, spec in specs.items()})
@@ -158,6 +159,7 @@ def list_data_mismatches(state: State) -> Iterator[str]:
             kept = list_kept_secrets(state, name)
             for warning in (
                 *list_differences_from_backup(state, name),
+                *warn_about_unpaused_backup(state, name, outcome.snapshot),
                 *warn_about_secrets_newer_than_backup(state, name, outcome.snapshot, kept),
             ):
                 yield f"volume {name}: {warning}"

@@ -19,6 +19,7 @@ from reconciler.fsm.events import BuildFinishedEvent
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, ServiceChange, TaskChange
 from reconciler.language.spec import can_update_without_replacing_containers
+from reconciler.plan.backups.undone_migrations import list_volumes_that_lack_task
 from reconciler.plan.default_watch import with_default_watch
 from reconciler.plan.deploy_plan import make_deploy_plan
 from reconciler.plan.diff import DesiredService, describe_kept_change
@@ -39,7 +40,12 @@ def revise_deploy_for_unchanged_images(
         for event in state.deploy_events.get(deploy.id, ())
     ):
         return (), ()
-    tasks = tuple(_skip_run_if_same_image(state, change) for change in deploy.tasks)
+    tasks = tuple(
+        change
+        if deploy.origin.kind == "manual" and list_volumes_that_lack_task(state, change.task)
+        else _skip_run_if_same_image(state, change)
+        for change in deploy.tasks
+    )
     changes = _keep_containers(state, replace(deploy, tasks=tasks), suspects)
     if changes:
         revised = {change.service: change for change in changes}

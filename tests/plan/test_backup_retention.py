@@ -46,3 +46,15 @@ def test_backups_of_another_lineage_neither_count_nor_expire() -> None:
         for day in range(5)
     ]
     assert find_surplus_backups(backups, 1, 2, ()) == {"1"}
+
+
+def test_each_of_four_weeks_keeps_a_backup_and_the_newest_paused_one_stays() -> None:
+    stored: list[BackupSnapshot] = []
+    for day in range(100):
+        at_ms = day * 24 * HOUR_MS
+        stored += [BackupSnapshot(id=str(day), at_ms=at_ms, is_nightly=True, is_unpaused=day > 40)]
+        surplus = find_surplus_backups(stored, 7, 0, (), keep_weekly=4)
+        stored = [item for item in stored if item.id not in surplus]
+        assert {(day - int(item.id)) // 7 for item in stored} >= set(range(min(4, day // 7)))
+        assert str(min(day, 40)) in [item.id for item in stored]
+        assert len(stored) <= 11

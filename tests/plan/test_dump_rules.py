@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from reconciler.executor.leader.volumes.backup_operations import _has_replaced_data
 from reconciler.fsm import state_records as r
+from reconciler.fsm.state_records import BackupJob
 from reconciler.language.spec import TaskSpec, Volume, VolumeBackupSpec
 from reconciler.plan.backups import migrations
 from reconciler.plan.data import data_rollback
@@ -31,21 +32,22 @@ def with_backup(spec):
 
 
 @pytest.mark.parametrize(
-    ("edits", "has_dump", "holds_locks"),
+    ("edits", "holds_locks"),
     [
-        ({}, True, True),
-        (with_backup(VolumeBackupSpec(command=("dump",))), True, True),
-        (with_backup(VolumeBackupSpec()), False, False),
-        (with_backup(None), False, False),
-        ({"state.volumes": {}}, False, False),
-        ({"db.status": "starting"}, True, False),
-        ({"db.live": False}, True, False),
+        ({}, True),
+        (with_backup(VolumeBackupSpec(command=("dump",))), True),
+        (with_backup(VolumeBackupSpec()), False),
+        (with_backup(None), False),
+        ({"state.volumes": {}}, False),
+        ({"db.status": "starting"}, False),
+        ({"db.live": False}, False),
     ],
 )
-def test_only_the_dump_of_a_running_database_holds_locks(edits, has_dump, holds_locks):
+def test_only_the_dump_of_a_running_database_holds_locks(edits, holds_locks):
     state = edit_release(MIGRATING | edits)
-    assert migrations._has_dump(state, "data") is has_dump
-    assert migrations._may_hold_locks(state, "data") is holds_locks
+    assert (
+        migrations._may_hold_locks(state, "data", BackupJob(id="j-1", kind="backup")) is holds_locks
+    )
 
 
 @pytest.mark.parametrize(

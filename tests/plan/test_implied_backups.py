@@ -12,11 +12,12 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import BackupSnapshot, BackupStore, EncryptedText
 from reconciler.language.spec import ServiceSpec
 from reconciler.plan.backups.policies import list_volumes_that_lack_a_store
-from reconciler.plan.backups.problems import find_overdue_nightly_backups
-from reconciler.plan.backups.retention import DAY_MS, find_surplus_backups
+from reconciler.plan.backups.problems import BACKUP_GRACE_PERIOD_MS, find_backup_problems
+from reconciler.plan.backups.retention import DAY_MS, count_kept_weeks, find_surplus_backups
 from reconciler.plan.backups.schedule import (
     FIRST_RETRY_DELAY_MS,
     find_implied_due_ms,
+    find_next_backup_ms,
     list_automatic_backups,
 )
 from reconciler.plan.same_version import is_same_declared_spec
@@ -130,11 +131,27 @@ def test_retries_wait_longer_with_each_failure(count: int, factor: int) -> None:
 def test_nightly_backup_is_overdue_only_after_a_day_of_obstacles() -> None:
     cluster = cluster_with(read_service(""))
     now_ms = cluster.state.time_ms
-    assert list(find_overdue_nightly_backups(cluster.state, now_ms + 9 * DAY_MS)) == []
     cluster.submit(c.SetNodeStatus("node-1", "down"))
-    assert list(find_overdue_nightly_backups(cluster.state, now_ms + DAY_MS)) == []
-    (problem,) = find_overdue_nightly_backups(cluster.state, now_ms + 2 * DAY_MS)
+    assert list(find_backup_problems(cluster.state, now_ms + DAY_MS)) == []
+    (problem,) = find_backup_problems(cluster.state, now_ms + 2 * DAY_MS)
     assert problem.text.endswith("it has never been backed up; its node is down")
+
+
+@pytest.mark.parametrize("setting", ["", 'backup { schedule = "0 3 * * *" }'])
+def test_two_missed_backups_raise_an_alarm_although_one_is_in_progress(setting: str) -> None:
+    cluster = cluster_with(read_service(setting))
+    first_ms = find_next_backup_ms(cluster.state, "web-data", cluster.state.time_ms)
+    cluster.state = replace(cluster.state, time_ms=first_ms)
+    begin(cluster, "stuck", due_ms=first_ms + 9 * DAY_MS)
+    late_ms = first_ms + DAY_MS + BACKUP_GRACE_PERIOD_MS
+    assert list(find_backup_problems(cluster.state, late_ms - 1)) == []
+    (problem,) = find_backup_problems(cluster.state, late_ms)
+    assert "has been in progress since" in problem.text
+
+    cluster.state = replace(cluster.state, time_ms=late_ms)
+    for replicas in (0, 1):  # nothing was due while it did not run
+        cluster.deploy(replace(read_service(setting), replicas=replicas))
+        assert list(find_backup_problems(cluster.state, late_ms + DAY_MS // 2)) == []
 
 
 def test_nightly_backups_take_no_daily_place_of_manual_ones() -> None:
@@ -152,6 +169,20 @@ def test_nightly_backups_take_no_daily_place_of_manual_ones() -> None:
 )
 def test_block_keeps_a_week_unless_it_sets_a_count(settings: str, keep_daily: int) -> None:
     assert read_service(f"backup {{ {settings} }}").volumes[0].backup.keep_daily == keep_daily
+
+
+@pytest.mark.parametrize(
+    ("setting", "weeks"),
+    [
+        ("", 4),
+        ("backup { }", 4),
+        ("backup { keep_daily = 3 }", 4),
+        ("backup { keep = 7 }", 0),
+        ("backup { keep = 3; keep_daily = 7 }", 0),
+    ],
+)
+def test_four_weeks_stay_unless_a_block_sets_keep(setting: str, weeks: int) -> None:
+    assert count_kept_weeks(read_service(setting).volumes[0].backup) == weeks
 
 
 def test_default_keep_daily_is_no_change_that_would_end_a_hotfix() -> None:

@@ -25,7 +25,7 @@ from reconciler.language.spec import (
 )
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.backups.restore_warnings import (
-    warn_about_migrations_newer_than_data,
+    warn_about_restored_data,
     warn_about_secrets_newer_than_backup,
 )
 from reconciler.plan.cluster_rebuild import assess_rebuild, is_complete, list_data_mismatches
@@ -120,11 +120,11 @@ def test_later_restore_by_a_user_runs_no_migration_but_warns() -> None:
     run_task(old, "schema")
     cluster = rebuild(old)
     assert statuses(cluster)["task schema"] == "pending"
-    assert warn_about_migrations_newer_than_data(cluster.state, "db") == ()
+    assert warn_about_restored_data(cluster.state, "db") == ()
     cluster.submit(c.BeginBackupJob(job="u", kind="restore", volume="db", node="node-1"))
     cluster.submit(c.ActivateRestoredVolume("db", "u", backup=old.state.backups["db"].snapshots[0]))
     assert "task schema" not in statuses(cluster)
-    assert "mill run schema" in warn_about_migrations_newer_than_data(cluster.state, "db")[0]
+    assert "mill run schema" in warn_about_restored_data(cluster.state, "db")[0]
 
 
 def rebuild_before_migration(*, drill: bool = False) -> PlanningCluster:

@@ -25,15 +25,21 @@ OTHER_DATABASE = {
     "worker.spec.volumes": (replace(DATA, name="other"),),
     "state.task_specs": {"hash": replace(MIGRATION, depends_on=("worker",))},
 }
+UNDUMPED_DATABASE = {
+    "worker.spec.volumes": (replace(DATA, name="other", backup=None),),
+    "worker.spec.image": "postgres:17",
+    "worker.spec.build": None,
+}
 
 
 @pytest.mark.parametrize(
     ("edits", "waits"),
     [
         ({}, True),
-        ({"db.spec.volumes": (replace(DATA, backup=VolumeBackupSpec()),)}, False),
+        ({"db.spec.volumes": (replace(DATA, backup=None),)}, True),
         ({"db.spec.volumes": ()}, False),
         (OTHER_DATABASE, False),
+        (OTHER_DATABASE | UNDUMPED_DATABASE, False),
     ],
 )
 def test_migration_waits_only_for_the_restore_of_its_own_database(edits, waits):

@@ -1,5 +1,5 @@
-"""The leader's loop that repeats a rebuild's migrations and ends it, and the errors of reading its
-backup.
+"""The leader's loop that repeats the migrations of lost data and ends a rebuild, and the errors of
+reading its backup.
 
 The loops for images, volumes and services do the rest. All progress is in the state, so a new
 leader carries on.
@@ -20,6 +20,8 @@ from reconciler.fsm.commands import FinishRestore, StartRun
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import VolumeBackups
 from reconciler.ledger.replicated_state import Ledger
+from reconciler.plan.backups.undone_migrations import list_lost_tasks_to_start
+from reconciler.plan.capacity import find_node_for_task_run
 from reconciler.plan.cluster_rebuild import (
     RebuildItem,
     assess_rebuild,
@@ -48,6 +50,7 @@ class RebuildController(msgspec.Struct):
     async def run(self) -> None:
         async with asyncio.TaskGroup() as group:
             group.create_task(self._run_migrations())
+            group.create_task(self._run_lost_migrations())
             group.create_task(self._finish_rebuilds())
 
     async def _run_migrations(self) -> None:
@@ -58,9 +61,26 @@ class RebuildController(msgspec.Struct):
             for item in self._assess():
                 if item.start_on:
                     with contain("task", item.name):
-                        await self.ledger.propose_command(_build_run_command(state, item))
+                        command = _build_run_command(state, item.name, item.start_on, "rebuild")
+                        await self.ledger.propose_command(command)
                     break  # the next task must be placed with the remaining capacity
             await asyncio.sleep(POLL_INTERVAL_S if is_rebuilding(state) else LATE_POLL_INTERVAL_S)
+
+    async def _run_lost_migrations(self) -> None:
+        """Start each migration that the restored data of a lost volume lacks."""
+        while True:
+            await self.ledger.wait_until(lambda state: bool(list_lost_tasks_to_start(state)))
+            for name in list_lost_tasks_to_start(self.ledger.state):
+                with contain("task", name):
+                    state = self.ledger.state
+                    task = state.tasks[name]
+                    spec = state.task_specs[task.spec_hash]
+                    if isinstance(node := find_node_for_task_run(state, spec, task.digest), str):
+                        key = f"lost {state.index}"
+                        await self.ledger.propose_command(
+                            _build_run_command(state, name, node, key)
+                        )
+            await asyncio.sleep(LATE_POLL_INTERVAL_S)
 
     async def _finish_rebuilds(self) -> None:
         while True:
@@ -127,15 +147,15 @@ def _has_unstarted_migration(state: State) -> bool:
     )
 
 
-def _build_run_command(state: State, item: RebuildItem) -> StartRun:
-    """Return the command that starts a task. Its id is fixed, so that it cannot start twice."""
-    task = state.tasks[item.name]
+def _build_run_command(state: State, name: str, node: str, key: str) -> StartRun:
+    """Return the command that starts a task. The same `key` cannot start it twice."""
+    task = state.tasks[name]
     return StartRun(
-        run=deterministic_run_id(task.name, "rebuild"),
+        run=deterministic_run_id(task.name, key),
         name=task.name,
         spec_hash=task.spec_hash,
         digest=task.digest,
-        node=item.start_on,
+        node=node,
         secrets=choose_secret_versions(state.task_specs[task.spec_hash], state),
     )
 

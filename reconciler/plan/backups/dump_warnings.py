@@ -20,9 +20,8 @@ def warn_about_incomplete_dumps(specs: Iterable[ServiceSpec]) -> Iterator[str]:
             yield from _warn_about_load(spec, volume)
 
 
-def _warn_about_load(spec: ServiceSpec, volume: Volume) -> Iterator[str]:
-    if volume.backup is None or not volume.backup.dump:
-        return
+def find_load_obstacle(spec: ServiceSpec, volume: Volume, engine: str) -> str:
+    """Return why a dump of a service's volume may not load, or "" if no reason is known."""
     settings = (
         *(spec.entrypoint or ()),
         *(spec.command or ()),
@@ -32,10 +31,16 @@ def _warn_about_load(spec: ServiceSpec, volume: Volume) -> Iterator[str]:
     others = (
         other.path for other in spec.volumes if not is_within_directory(volume.path, other.path)
     )
-    obstacle = find_dump_obstacle(volume.backup.dump, "\n".join(settings), others)
+    obstacle = find_dump_obstacle(engine, "\n".join(settings), others)
     if not obstacle and "timescaledb" in spec.image:
         obstacle = "TimescaleDB loads it only into the same version of its extension"
-    if obstacle:
+    return obstacle
+
+
+def _warn_about_load(spec: ServiceSpec, volume: Volume) -> Iterator[str]:
+    if volume.backup is None or not volume.backup.dump:
+        return
+    if obstacle := find_load_obstacle(spec, volume, volume.backup.dump):
         yield (
             f"the dump of volume {volume.name} may not load: {obstacle}; remove `dump`, "
             "so that its files are copied"

@@ -13,7 +13,9 @@ from typing import NamedTuple
 from reconciler.fsm.apply_volumes import deploy_using_volumes
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import BackupJob, Task, TaskChange, TaskRun, persistent_volumes
-from reconciler.language.spec import Volume
+from reconciler.language.known_images import lookup_image_defaults
+from reconciler.language.spec import ServiceSpec, Volume, Workload
+from reconciler.plan.backups.methods import BUSY_DATABASE_FORMAT
 from reconciler.plan.backups.policies import find_backup_policy
 from reconciler.plan.data.upgrades import list_missing_backups
 from reconciler.plan.needed_services import iter_needed_services
@@ -47,7 +49,7 @@ def find_migrated_volumes(state: State, task: Task | TaskChange, deploy_id: str)
         return set()
     named = (spec, *iter_needed_services(state, spec, ""))
     volumes = [volume for workload in named for volume in persistent_volumes(workload)]
-    if not any(map(_is_dumped, volumes)):
+    if not any(map(_is_database, named)):
         deploy = state.deploys.get(deploy_id)
         deployed = {change.service for change in deploy.changes} if deploy else set()
         for name, service in state.services.items():
@@ -56,6 +58,14 @@ def find_migrated_volumes(state: State, task: Task | TaskChange, deploy_id: str)
             if is_same_source or is_same_deploy or name in deployed:
                 volumes += persistent_volumes(state.live_spec(name))
     return {volume.name for volume in volumes}
+
+
+def _is_database(spec: Workload) -> bool:
+    volumes = persistent_volumes(spec)
+    is_known = lookup_image_defaults(spec.image).role == "database" and spec.build is None
+    return any(map(_is_dumped, volumes)) or (
+        is_known and isinstance(spec, ServiceSpec) and any(volumes)
+    )
 
 
 def describe_wait_for_dump(state: State, deploy_or_run: str) -> str:
@@ -74,26 +84,49 @@ def describe_wait_for_dump(state: State, deploy_or_run: str) -> str:
 
 def describe_wait_of_deploy(state: State, deploy_id: str) -> str:
     """Say which dump or restore a deploy must wait for before it starts anything, or return ""."""
-    for volume, backups in state.backups.items():
-        job = backups.job
-        if job is None or job.kind != "restore" or not _has_dump(state, volume):
-            continue
-        if deploy_using_volumes(state, [volume]) == deploy_id:
-            continue  # the restore waits for this deploy
-        for migration in _iter_migrations(state):
-            is_affected = volume in migration.volumes and not migration.has_started
-            if migration.id == deploy_id and is_affected:
-                return (
-                    f"{migration.task} waits for the restore of volume {volume}, which would undo "
-                    f"the migration. To deploy now, run `mill cancel {deploy_id}`, and deploy "
-                    f"without that task. For the progress, see: mill volume show {volume}"
-                )
+    for volume in state.backups:
+        if task := _find_task_behind_restore(state, deploy_id, volume):
+            return (
+                f"{task} waits for the restore of volume {volume}, which would undo "
+                f"the migration. To deploy now, run `mill cancel {deploy_id}`, and deploy "
+                f"without that task. For the progress, see: mill volume show {volume}"
+            )
     return describe_wait_for_dump(state, deploy_id)
 
 
-def _has_dump(state: State, volume: str) -> bool:
-    policy = find_backup_policy(state, volume) if volume in state.volumes else None
-    return policy is not None and _is_dumped(policy.volume)
+def _find_task_behind_restore(state: State, deploy_id: str, volume: str) -> str:
+    job = state.backups[volume].job
+    if job is None or job.kind != "restore" or _has_runs(state, deploy_id):
+        return ""
+    if deploy_using_volumes(state, [volume]) == deploy_id and (
+        job.swapped or not state.all_nodes_support_format(BUSY_DATABASE_FORMAT)
+    ):
+        return ""  # the restore waits for this deploy
+    migrations = (item for item in _iter_migrations(state) if item.id == deploy_id)
+    return next((item.task for item in migrations if volume in item.volumes), "")
+
+
+def _has_runs(state: State, deploy_id: str) -> bool:
+    return any(run.deploy == deploy_id for run in state.runs.values())
+
+
+def find_deploy_waiting_for_restore(state: State, volume: str) -> str:
+    """Return the deploy that changes a volume's service, but lets its restore go first, or ""."""
+    deploy = state.deploys.get(deploy_using_volumes(state, [volume]))
+    if deploy is None or not deploy.waiting_since_ms:
+        return ""
+    return deploy.id if _find_task_behind_restore(state, deploy.id, volume) else ""
+
+
+def is_being_migrated(state: State, volume: str) -> bool:
+    """Return True from the start of a deploy's first migration of a volume to the end of its last.
+
+    A restore in between would leave the later ones with data that lacks the earlier ones.
+    """
+    return any(
+        volume in migration.volumes and (migration.has_started or _has_runs(state, migration.id))
+        for migration in _iter_migrations(state)
+    )
 
 
 def describe_run_wait_for_dump(state: State, run: TaskRun) -> str:
@@ -139,17 +172,17 @@ def _can_give_way(job: BackupJob) -> bool:
 def _iter_waits(state: State) -> Iterator[tuple[_Migration, str, BackupJob]]:
     for volume, backups in state.backups.items():
         job = backups.job
-        if job is None or job.kind != "backup" or not _may_hold_locks(state, volume):
+        if job is None or job.kind != "backup" or not _may_hold_locks(state, volume, job):
             continue
         for migration in _iter_migrations(state):
             if volume in migration.volumes and not _goes_first(migration, volume, job):
                 yield migration, volume, job
 
 
-def _may_hold_locks(state: State, volume: str) -> bool:
+def _may_hold_locks(state: State, volume: str, job: BackupJob) -> bool:
     """Return True if a volume's backup is a dump, and has a container to run in."""
     policy = find_backup_policy(state, volume) if volume in state.volumes else None
-    if policy is None or not _is_dumped(policy.volume):
+    if policy is None or not (_is_dumped(policy.volume) or job.method == "dump"):
         return False
     allocs = state.active_allocs_of_service(policy.service)
     return any(alloc.live and alloc.status in ("running", "healthy") for alloc in allocs)

@@ -1,8 +1,8 @@
-"""Warnings for a restore that may bring back an old password or an old schema."""
+"""Warnings for a restore that may bring back an old password, an old schema or torn files."""
 
 from __future__ import annotations
 
-from collections.abc import Set
+from collections.abc import Iterator, Set
 
 from reconciler.fsm.apply_backups import find_volume_copy
 from reconciler.fsm.apply_tasks import runs_of_workload
@@ -10,8 +10,9 @@ from reconciler.fsm.apply_volumes import services_using_volumes
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import VolumeBackups
 from reconciler.language.spec import ServiceAddressRef, TaskSpec
-from reconciler.plan.backups.policies import find_backup
+from reconciler.plan.backups.policies import find_backup, find_backup_policy
 from reconciler.plan.backups.restored_passwords import list_secrets_of_data, list_unapplied_secrets
+from reconciler.plan.backups.undone_migrations import list_task_volumes
 from reconciler.util.clock import format_rfc3339
 
 
@@ -56,35 +57,57 @@ def warn_about_secrets_newer_than_backup(
     return tuple(warnings)
 
 
-def warn_about_migrations_newer_than_data(
+def warn_about_restored_data(
     state: State, volume: str, snapshot: str = "", *, is_seeded: bool = False
 ) -> tuple[str, ...]:
-    """Return a warning for each `run = "before"` task that restored data may not have seen.
+    """Return a warning if a backup is unpaused, and one for each `run = "before"` task that it may
+    not have seen.
 
     These are the tasks deployed since the backup, or all of them if the backup is from another
     volume or its time is unknown.
     """
     taken_ms = 0 if is_seeded else _backup_time_ms(state, volume, snapshot)
-    return tuple(
-        f"the restored data may have an older schema than the running code, and a restore does not "
-        f"run task {name}; if that task migrates this data, run: mill run {name}"
-        for name in find_migrations_newer_than(state, volume, taken_ms)
-        if is_seeded or not _will_rebuild_run(state, volume, name, taken_ms)
-    )
-
-
-def _will_rebuild_run(state: State, volume: str, name: str, taken_ms: int) -> bool:
-    """Return True if a rebuild runs the task for this volume, so that a user must not do so too."""
-    task = state.tasks[name]
-    record = state.volumes.get(volume)
-    return (
-        bool(record and record.recovery and record.recovery.is_rebuild)
-        and 0 < taken_ms < task.succeeded_ms
-        and not any(run.has_ended for run in runs_of_workload(state, name))
-        and not set(services_using_volumes(state, [volume])).isdisjoint(
-            state.task_specs[task.spec_hash].depends_on
+    warnings = [] if is_seeded else list(warn_about_unpaused_backup(state, volume, snapshot))
+    for name in find_migrations_newer_than(state, volume, taken_ms):
+        task = state.tasks[name]
+        advice = "if that task migrates this data, run"
+        volumes = list_task_volumes(state, state.task_specs[task.spec_hash])
+        if taken_ms < task.succeeded_ms and volume in volumes:
+            if taken_ms and _does_recovery_run(state, volume, name):
+                continue
+            advice = "the next `mill deploy` runs it, and a commit does not. To run it now"
+        warnings.append(
+            "the restored data may have an older schema than the running code, and a restore does "
+            f"not run task {name}; {advice}: mill run {name}"
         )
-    )
+    return tuple(warnings)
+
+
+def _does_recovery_run(state: State, volume: str, name: str) -> bool:
+    """Return True if a lost volume's return runs the task, so that a user must not do so too."""
+    record = state.volumes.get(volume)
+    if record is None or (recovery := record.recovery) is None:
+        return False
+    if recovery.is_lost:
+        return record.is_held
+    return recovery.is_rebuild and not any(run.has_ended for run in runs_of_workload(state, name))
+
+
+def warn_about_unpaused_backup(state: State, volume: str, snapshot: str) -> Iterator[str]:
+    """Yield a warning if a backup is an unpaused copy that the manifest has not asked for."""
+    backup = find_backup(state, volume, snapshot)
+    policy = find_backup_policy(state, volume)
+    if backup is None or not backup.is_unpaused or (policy and not policy.backup.pause):
+        return
+    warning = f"backup {backup.id} is unpaused, so a database in it may be damaged"
+    for item in reversed(state.backups[volume].snapshots):
+        if not (item.is_unpaused or item.is_other_lineage or item.fault):
+            warning += (
+                f"; to restore the paused one of {format_rfc3339(item.at_ms)[:19]}Z instead, run: "
+                f"mill volume restore {volume} --at {item.id}"
+            )
+            break
+    yield warning
 
 
 def find_migrations_newer_than(state: State, volume: str, taken_ms: int) -> list[str]:
@@ -108,7 +131,12 @@ def _find_migration_tasks(state: State, volume: str) -> list[str]:
         for name, task in sorted(state.tasks.items())
         if (spec := state.task_specs.get(task.spec_hash)) is not None
         and spec.run == "before"
-        and (task.owner in sources or task.deploy in deploys or services & _named_services(spec))
+        and (
+            task.owner in sources
+            or task.deploy in deploys
+            or services & _named_services(spec)
+            or volume in list_task_volumes(state, spec)
+        )
     ]
 
 

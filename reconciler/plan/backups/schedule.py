@@ -16,7 +16,7 @@ from reconciler.plan.backups.policies import (
     unhealthy_services_using_volume,
 )
 from reconciler.plan.backups.verification import find_competing_work
-from reconciler.plan.tasks import latest_due_time_ms
+from reconciler.plan.tasks import latest_due_time_ms, next_due_time_ms
 
 NIGHTLY_SCHEDULE = "0 3 * * *"
 FIRST_RETRY_DELAY_MS = 5 * 60_000
@@ -36,6 +36,16 @@ def list_automatic_backups(state: State) -> list[tuple[str, VolumeBackupSpec]]:
     return sorted(
         settings.items(), key=lambda item: state.backups.get(item[0], VolumeBackups()).due_ms
     )
+
+
+def find_next_backup_ms(state: State, name: str, now_ms: int) -> int:
+    """Return when a volume's next scheduled or nightly backup is due, or 0 if it has none."""
+    settings = find_nightly_backups(state).get(name)
+    if settings is None and (policy := find_backup_policy(state, name)) and policy.backup.schedule:
+        settings = policy.backup
+    if settings is None or state.store is None or state.drill:
+        return 0
+    return next_due_time_ms(settings.schedule or NIGHTLY_SCHEDULE, settings.timezone, now_ms)
 
 
 def find_implied_due_ms(state: State, name: str, settings: VolumeBackupSpec, now_ms: int) -> int:

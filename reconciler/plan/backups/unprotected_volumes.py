@@ -55,6 +55,9 @@ def estimate_loss_of_node(state: State, record: VolumeRecord) -> LossEstimate:
         return LossEstimate("its backups are from before it started empty")
     if _are_backups_on_own_disk(state, record.name):
         return LossEstimate(f"the backups are on {record.node} too")
+    own = [snapshot for snapshot in own if snapshot.id not in state.backups[record.name].missing]
+    if not own:
+        return LossEstimate("its backups are missing from the store")
     usable = [snapshot for snapshot in own if not snapshot.fault]
     if not usable:
         return LossEstimate("its backups failed their test")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 import msgspec
 
@@ -14,18 +14,20 @@ from reconciler.fsm.state_records import (
     CLUSTER_BACKUP_KEY,
     IMAGES_BACKUP_KEY,
     BackupSnapshot,
+    BackupVerification,
     Revision,
     VolumeBackups,
     persistent_volumes,
 )
 from reconciler.language.spec import VERIFY_MONTHLY_MS, VERIFY_NEVER_MS
+from reconciler.plan.backups.methods import BUSY_DATABASE_FORMAT
 from reconciler.plan.backups.migrations import find_migrated_volumes
-from reconciler.plan.backups.policies import find_backup_policy
-from reconciler.plan.backups.retention import find_surplus_backups
+from reconciler.plan.backups.policies import find_backup, find_backup_policy
+from reconciler.plan.backups.retention import count_kept_weeks, find_surplus_backups
 from reconciler.plan.data.upgrades import list_pinned_backups
 
 MAX_DEFAULT_VERIFY_BYTES = 10_000_000_000
-"""A larger volume is verified only if its manifest sets `verify`."""
+"""A larger volume is verified only if its manifest sets `verify`. This much of it is read back."""
 TOO_LARGE_REASON = (
     'the volume is larger than 10 GB; set verify = "30d" or verify = false in its backup block'
 )
@@ -63,9 +65,9 @@ def get_verify_interval_ms(state: State, volume: str) -> int:
 def find_backup_to_verify(state: State, volume: str, now_ms: int) -> BackupSnapshot | None:
     """Return a volume's newest backup if a test is due.
 
-    That is the case for its first backup, the first after a migration or a change of its image or
-    backup settings, and after each interval. A failed test is repeated with the next backup or the
-    next settings.
+    That is the case for its first backup, its first dump, the first after a migration or a change
+    of its image or backup settings, and after each interval. A failed test is repeated with the
+    next backup or the next settings.
     """
     record = state.volumes.get(volume)
     backups = state.backups.get(volume, VolumeBackups())
@@ -76,7 +78,10 @@ def find_backup_to_verify(state: State, volume: str, now_ms: int) -> BackupSnaps
     interval_ms = get_verify_interval_ms(state, volume)
     if interval_ms == VERIFY_NEVER_MS or newest.id == backups.cancelled_test:
         return None
-    if last is None or now_ms - last.at_ms >= (interval_ms or VERIFY_MONTHLY_MS):
+    if last is None or _has_interval_passed(state, volume, last, now_ms):
+        return newest
+    tested = find_backup(state, volume, last.snapshot)
+    if newest.dump and tested and not tested.dump:
         return newest
     settings, changed_ms = describe_backup_settings(state, volume)
     if last.error:
@@ -89,6 +94,23 @@ def find_backup_to_verify(state: State, volume: str, now_ms: int) -> BackupSnaps
         is_allowed = now_ms - backups.migration_tested_ms >= MIGRATION_TEST_INTERVAL_MS
         is_due = is_allowed and _follows_untested_migration(state, volume, newest.id)
     return newest if is_due else None
+
+
+def _has_interval_passed(state: State, volume: str, last: BackupVerification, now_ms: int) -> bool:
+    return now_ms - last.at_ms >= (get_verify_interval_ms(state, volume) or VERIFY_MONTHLY_MS)
+
+
+def is_read_back_due(state: State, volume: str, now_ms: int) -> bool:
+    """Return True if reading the backup may stand in for a test that cannot run.
+
+    It does so once in each interval, and never after a failed test, whose alarm it would end.
+    """
+    last = state.backups[volume].verification
+    if not state.all_nodes_support_format(BUSY_DATABASE_FORMAT):
+        return False
+    if last is not None and find_verification_problem(state, volume).failure:
+        return last.is_read_back
+    return last is None or _has_interval_passed(state, volume, last, now_ms)
 
 
 def _follows_untested_migration(state: State, volume: str, snapshot: str) -> bool:
@@ -104,10 +126,20 @@ def _follows_untested_migration(state: State, volume: str, snapshot: str) -> boo
     )
 
 
-def find_newest_verified_backup(backups: VolumeBackups) -> str:
+def judge_backup(backup: BackupSnapshot) -> Literal["", "failed", "readable", "verified"]:
+    """Return what a backup's last test has shown, or "" if it had none."""
+    if backup.fault:
+        return "failed"
+    if not backup.verified_ms:
+        return ""
+    return "readable" if backup.is_unpaused or backup.is_read_back else "verified"
+
+
+def find_newest_verified_backup(backups: VolumeBackups, *, or_readable: bool = False) -> str:
     """Return the id of the newest backup of a volume's own data that passed its test, or ""."""
     for snapshot in reversed(backups.snapshots):
-        if snapshot.verified_ms and not snapshot.fault and not snapshot.is_other_lineage:
+        verdict = "" if snapshot.is_other_lineage else judge_backup(snapshot)
+        if verdict == "verified" or (or_readable and verdict == "readable"):
             return snapshot.id
     return ""
 
@@ -115,35 +147,38 @@ def find_newest_verified_backup(backups: VolumeBackups) -> str:
 def find_backup_to_spare(state: State, volume: str) -> str:
     """Return the backup that `keep` must not remove, or "".
 
-    There is none without automatic tests, because no later backup would ever take its place.
+    There is none without automatic tests, because no later backup would ever take its place. For
+    the same reason, a readable one is enough if no later one can be verified.
     """
     backups = state.backups.get(volume, VolumeBackups())
     interval_ms = get_verify_interval_ms(state, volume)
     newest = backups.newest_snapshot
     if newest is None or interval_ms == VERIFY_NEVER_MS:
         return ""
-    is_large = (
-        newest.bytes > MAX_DEFAULT_VERIFY_BYTES or backups.not_verified_reason == TOO_LARGE_REASON
-    )
-    return "" if is_large and not interval_ms else find_newest_verified_backup(backups)
+    is_untestable = newest.bytes > MAX_DEFAULT_VERIFY_BYTES and not interval_ms
+    verified = "" if is_untestable else find_newest_verified_backup(backups)
+    return verified or find_newest_verified_backup(backups, or_readable=True)
 
 
 def find_backup_kept_beyond_limit(state: State, volume: str) -> str:
     """Return the backup that remains only because it is spared, or ""."""
-    if not (spared := find_backup_to_spare(state, volume)):
-        return ""
+    spared = find_backup_to_spare(state, volume)
+    return spared if spared and spared in find_recorded_surplus(state, volume) else ""
+
+
+def find_recorded_surplus(state: State, volume: str) -> set[str]:
+    """Return the recorded backups that a volume's retention no longer covers."""
     policy = find_backup_policy(state, volume)
     if policy is None:
-        return ""
-    settings = policy.backup
-    surplus = find_surplus_backups(
+        return set()
+    return find_surplus_backups(
         state.backups[volume].snapshots,
-        settings.keep,
-        settings.keep_daily,
+        policy.backup.keep,
+        policy.backup.keep_daily,
         list_pinned_backups(state, volume),
-        has_schedule=bool(settings.schedule),
+        keep_weekly=count_kept_weeks(policy.volume.backup),
+        has_schedule=bool(policy.backup.schedule),
     )
-    return spared if spared in surplus else ""
 
 
 def describe_backup_settings(state: State, volume: str) -> tuple[str, int]:

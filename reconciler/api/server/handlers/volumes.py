@@ -47,13 +47,16 @@ from reconciler.fsm.state_records import VolumeBackups, VolumeRecord, persistent
 from reconciler.plan.backups.needs import mounts_by_volume, needs_backup
 from reconciler.plan.backups.policies import find_nightly_backups
 from reconciler.plan.backups.restore_warnings import (
-    warn_about_migrations_newer_than_data,
+    warn_about_restored_data,
     warn_about_secrets_newer_than_backup,
 )
+from reconciler.plan.backups.schedule import find_next_backup_ms
 from reconciler.plan.backups.unprotected_volumes import estimate_loss_of_node
 from reconciler.plan.backups.verification import (
     find_backup_kept_beyond_limit,
+    find_newest_verified_backup,
     find_verification_problem,
+    judge_backup,
 )
 from reconciler.plan.data.upgrades import find_upgrades_by_backup
 from reconciler.plan.first_starts import is_volume_in_deploy
@@ -82,7 +85,13 @@ async def list_volumes(ctx: RequestContext, call: calls.ListVolumes) -> VolumeLi
                 for name in sorted(state.volumes)
                 if call.project in ("", state.volumes[name].project)
             ),
-            lambda name: _build_volume_row(state, state.volumes[name], operations, holds),
+            lambda name: _build_volume_row(
+                state,
+                state.volumes[name],
+                operations,
+                holds,
+                ctx.server_dependencies.clock.wall_ms(),
+            ),
         ),
         left=tuple(row for row in _iter_orphan_rows(state, operations) if is_listed(row.service)),
     )
@@ -123,7 +132,11 @@ async def show_volume(ctx: RequestContext, call: calls.ShowVolume) -> VolumeResp
     return VolumeResponse(
         **msgspec.structs.asdict(
             _build_volume_row(
-                state, record, ctx.server_dependencies.volumes(), describe_holds(state)
+                state,
+                record,
+                ctx.server_dependencies.volumes(),
+                describe_holds(state),
+                ctx.server_dependencies.clock.wall_ms(),
             )
         ),
         index=state.index,
@@ -143,7 +156,7 @@ async def show_volume(ctx: RequestContext, call: calls.ShowVolume) -> VolumeResp
         else UNSET,
         restore_warnings=(
             *warn_about_secrets_newer_than_backup(state, name),
-            *warn_about_migrations_newer_than_data(state, name),
+            *warn_about_restored_data(state, name),
         ),
         copy_warning=warn_about_work_on_copied_data(state, name, call.restore_from) or UNSET,
         backups=tuple(_iter_backup_rows(state, name, backups)),
@@ -153,17 +166,22 @@ async def show_volume(ctx: RequestContext, call: calls.ShowVolume) -> VolumeResp
 def _iter_backup_rows(state: State, name: str, backups: VolumeBackups) -> Iterator[VolumeBackupRow]:
     upgrades = find_upgrades_by_backup(state, name)
     for snapshot in backups.snapshots:
+        tested = responses.format_optional_timestamp(snapshot.verified_ms)
+        is_readable = judge_backup(snapshot) == "readable"
         yield VolumeBackupRow(
             id=snapshot.id,
             at=responses.format_optional_timestamp(snapshot.at_ms),
             bytes=snapshot.bytes,
-            verified=responses.format_optional_timestamp(snapshot.verified_ms),
-            fault=snapshot.fault,
+            verified=None if is_readable else tested,
+            readable=tested if is_readable else None,
+            fault="it is missing from the store"
+            if snapshot.id in backups.missing
+            else snapshot.fault,
             other_lineage=snapshot.is_other_lineage,
             unpaused=snapshot.is_unpaused,
             restore_warnings=(
                 *warn_about_secrets_newer_than_backup(state, name, snapshot.id),
-                *warn_about_migrations_newer_than_data(state, name, snapshot.id),
+                *warn_about_restored_data(state, name, snapshot.id),
             ),
             upgrades=tuple(
                 BackupUpgradeRow(service, record.old_image, dict(record.revisions)[service].number)
@@ -255,7 +273,11 @@ async def cancel_volume_work(
 
 
 def _build_volume_row(
-    state: State, record: VolumeRecord, operations: VolumeOperations | None, holds: dict[str, str]
+    state: State,
+    record: VolumeRecord,
+    operations: VolumeOperations | None,
+    holds: dict[str, str],
+    now_ms: int,
 ) -> VolumeRow:
     agent = operations.loop.agents.get(record.node) if operations else None
     space = agent.heartbeat.space if agent and agent.connected else None
@@ -281,7 +303,11 @@ def _build_volume_row(
             backups.newest_snapshot.at_ms if backups.newest_snapshot else 0
         ),
         spared_backup=find_backup_kept_beyond_limit(state, record.name) or UNSET,
-        tried=any(item.verified_ms and not item.fault for item in backups.snapshots),
+        tried=bool(verified := find_newest_verified_backup(backups)),
+        readable=verified != find_newest_verified_backup(backups, or_readable=True),
+        next_backup=responses.format_optional_timestamp(
+            find_next_backup_ms(state, record.name, now_ms)
+        ),
         verification_failure=verification.failure,
         verification_not_run=verification.not_run,
         scheduled=any(item.backup and item.backup.schedule for item in mounts)

@@ -266,11 +266,15 @@ class BackupJobRunner:
             job.publish(replace(report, warnings=tuple(job.warnings)))
         except MillError as error:
             log.warning("job_failed", job=request.job, reason=str(error))
+            has_dump_failed = job.method == "dump" and not isinstance(
+                error, restic.BackupStoreError
+            )
             job.publish(
                 BackupJobReport(
                     done=True,
                     error=_format_error(error),
                     problem_type=error.problem_type,
+                    has_method_failed=has_dump_failed or isinstance(error, PauseTooLongError),
                     database=error.database if isinstance(error, PauseTooLongError) else "",
                 )
             )
@@ -351,7 +355,11 @@ class BackupJobRunner:
     async def _back_up_volume(
         self, request: VolumeBackupRequest, repository: restic.ResticRepository, job: _BackupJob
     ) -> BackupJobReport:
-        snapshots = await self._list_snapshots_or_init(repository, must_exist=request.known)
+        try:
+            snapshots = await self._list_snapshots_or_init(repository, must_exist=request.known)
+        except restic.RepositoryNotFoundError:
+            job.listed = ()
+            raise
         job.listed = _list_ids(snapshots)
         history = await self._select_history(request, snapshots)
         snapshot_id = next(

@@ -26,6 +26,7 @@ from reconciler.executor.leader.reservation_warnings import warn_about_planned_r
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployTrigger, WarningLabel
 from reconciler.language.spec import Strategy
+from reconciler.plan.backups.undone_migrations import list_volumes_that_lack_task
 from reconciler.plan.data.upgrades import describe_upgrade, needs_backup
 from reconciler.plan.declared_secrets import add_secrets_to_plan
 from reconciler.plan.deploy_plan import DeployPlan, dependents_of_removed_services, make_deploy_plan
@@ -46,6 +47,8 @@ def plan(
     suspects = {*suspects, *_list_nodes_of_failed_attempt(state, intent.origin)}
     if intent.manifest:
         deploy = renew_hotfixes_to_hold(deploy, intent.manifest)
+        if intent.origin.kind == "manual":
+            deploy = _repeat_undone_tasks(deploy)
         planned = _plan_manifest(deploy, intent.manifest, suspects)
         if (followed := follow_moved_tags(deploy, planned)) != deploy:
             planned = _plan_manifest(followed, intent.manifest, suspects)
@@ -85,6 +88,16 @@ def plan(
             intent, hold=replace(hold, services=tuple(dict.fromkeys((*names, *hold.services))))
         )
     return PlannedDeploy(intent, state, planned)
+
+
+def _repeat_undone_tasks(deploy: ResolvedDeploy) -> ResolvedDeploy:
+    tasks = [
+        replace(task, restored_volume=volumes[0])
+        if (volumes := list_volumes_that_lack_task(deploy.state, task.spec.name))
+        else task
+        for task in deploy.tasks
+    ]
+    return replace(deploy, tasks=tasks)
 
 
 def _list_nodes_of_failed_attempt(state: State, origin: DeployTrigger) -> list[str]:

@@ -25,7 +25,7 @@ from reconciler.executor.leader.volumes.backup_job_requests import (
 from reconciler.executor.leader.volumes.backup_job_results import (
     build_activation_command,
     build_end_command,
-    can_restore_clear_failed_test,
+    build_method_change,
 )
 from reconciler.executor.leader.volumes.image_backups import assign_image_uploads
 from reconciler.executor.leader.volumes.rival_clusters import record_rivals
@@ -56,11 +56,19 @@ from reconciler.fsm.upgrade_records import has_lost_its_deploy
 from reconciler.language.spec import ServiceSpec
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
 from reconciler.plan.backups.images import missing_image_hints
-from reconciler.plan.backups.migrations import must_dump_give_way
+from reconciler.plan.backups.migrations import (
+    find_deploy_waiting_for_restore,
+    is_being_migrated,
+    must_dump_give_way,
+)
 from reconciler.plan.backups.policies import unhealthy_services_using_volume
 from reconciler.plan.backups.verification import build_verification_result
 from reconciler.plan.cluster_rebuild import find_start_obstacle
-from reconciler.plan.data.upgrades import MAX_OPTIONAL_BACKUP_SILENCE_S, is_optional_backup
+from reconciler.plan.data.upgrades import (
+    MAX_OPTIONAL_BACKUP_SILENCE_S,
+    is_optional_backup,
+    list_missing_backups,
+)
 from reconciler.plan.placement_constraints import constraint_blocked_reason
 from reconciler.util.containment import contain, describe_error
 
@@ -120,6 +128,10 @@ class BackupJobDriver(msgspec.Struct, frozen=True):
             report = replace(report, error=await self._wait_for_switch(volume, job))
         elif not job.swapped:
             report = loaded = await self._run_on_agent(volume, job)
+            while change := self._find_method_change(volume, job, report):
+                await self.ledger.propose_command(change)
+                job = self.ledger.state.backups[volume].job or job
+                report = await self._run_on_agent(volume, job)
             if job.kind == "restore" and not report.error and job.deploy:
                 report = await self._stage_restored_data(volume, job, report)
             elif job.kind == "restore" and not report.error:
@@ -136,25 +148,32 @@ class BackupJobDriver(msgspec.Struct, frozen=True):
             report = replace(report, error=await self._wait_until_healthy(volume, job))
         await record_rivals(self.ledger, report)
         if _get_location(store) != _get_location(self.ledger.state.store):
-            report = replace(report, snapshots=None)
+            report = replace(report, snapshots=None, listed=None)
         end = build_end_command(self.ledger.state, volume, job, report)
         is_test = job.kind == "verify"
-        if job.kind == "restore" and not job.seed_volume:
-            if loaded.error and loaded.snapshot and not is_inconclusive(loaded):
-                end = replace(end, checked=loaded.snapshot)
-                is_test = True
-            elif end.checked:
-                is_test = can_restore_clear_failed_test(self.ledger.state, volume)
+        # A restore that fails has tested its backup. One that succeeds has run no `check`.
+        has_failed = loaded.error and loaded.snapshot and not is_inconclusive(loaded)
+        if job.kind == "restore" and has_failed and not job.seed_volume:
+            end = replace(end, checked=loaded.snapshot)
+            is_test = True
         await self.ledger.propose_command(end)
         last = self.ledger.state.backups[volume].last
         if is_test and not (last and last.cancellation and last.error):
             await self._record_verification(volume, job, report)
 
+    def _find_method_change(
+        self, volume: str, job: BackupJob, report: BackupJobReport
+    ) -> c.RequeueBackupJob | None:
+        state = self.ledger.state
+        if not _is_current(state, volume, job) or _is_down(state, job.node):
+            return None
+        return build_method_change(state, volume, state.backups[volume].job or job, report)
+
     async def _record_verification(
         self, volume: str, job: BackupJob, report: BackupJobReport
     ) -> None:
-        """Record the result of a user's test or restore like that of an automatic test, so that it
-        raises or clears the alarm.
+        """Record the result of a user's test or failed restore like that of an automatic test, so
+        that it raises or clears the alarm.
         """
         state = self.ledger.state
         has_not_run = is_inconclusive(report)
@@ -315,12 +334,17 @@ class BackupJobDriver(msgspec.Struct, frozen=True):
     async def _swap_in_restored_data(
         self, volume: str, job: BackupJob, report: BackupJobReport
     ) -> BackupJobReport:
-        """Switch the volume to the restored data, once no deploy is changing its users."""
-        if find_deploy_blocking_restore(self.ledger.state, volume):
-            self.job_progress[job.id] = "waiting for the deploy that changes its service"
+        """Switch the volume to the restored data, once no deploy is changing it or its users."""
+
+        def is_free(state: State) -> bool:
+            waiting = find_deploy_waiting_for_restore(state, volume)
+            is_blocked = find_deploy_blocking_restore(state, volume) not in ("", waiting)
+            return not (is_blocked or is_being_migrated(state, volume))
+
+        if not is_free(self.ledger.state):
+            self.job_progress[job.id] = "waiting for the deploy that changes its service or data"
         await self.ledger.wait_until_or_timeout(
-            JOB_WAIT_TIMEOUT_S,
-            lambda s: _is_cancelled(s, volume) or not find_deploy_blocking_restore(s, volume),
+            JOB_WAIT_TIMEOUT_S, lambda s: _is_cancelled(s, volume) or is_free(s)
         )
         try:
             await self.ledger.propose_command(
@@ -355,8 +379,12 @@ class BackupJobDriver(msgspec.Struct, frozen=True):
         "".
         """
         self.job_progress[job.id] = "starting its services with the restored data"
-        # A deploy that restores a held volume starts its services, and has its own time limit.
-        await self.ledger.wait_until(lambda current: not deploy_using_volumes(current, [volume]))
+        # A deploy that has waited for the data starts its services, and has its own time limit.
+        state = await self.ledger.wait_until(
+            lambda s: not deploy_using_volumes(s, [volume]) or _is_backup_awaited(s, volume)
+        )
+        if _is_backup_awaited(state, volume):
+            return ""
         await self.ledger.wait_until_or_timeout(
             HEALTHY_TIMEOUT_S,
             lambda current: all(_find_unhealthy_services(current, volume).values()),
@@ -372,6 +400,12 @@ class BackupJobDriver(msgspec.Struct, frozen=True):
 
 def _describe_abandonment(job: BackupJob) -> str:
     return f"it was stopped, because deploy {job.deploy} has ended"
+
+
+def _is_backup_awaited(state: State, volume: str) -> bool:
+    """Return True if the deploy of a volume's service needs a backup, and so this job's end."""
+    deploy = state.deploys.get(deploy_using_volumes(state, [volume]))
+    return deploy is not None and volume in list_missing_backups(state, deploy)
 
 
 def _is_current(state: State, volume: str, job: BackupJob) -> bool:

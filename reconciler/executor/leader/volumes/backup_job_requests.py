@@ -44,6 +44,7 @@ from reconciler.fsm.state_records import (
 from reconciler.language.backups import RestoreMethod
 from reconciler.language.dump_scripts import build_dump_command, describe_command
 from reconciler.plan.backups.images import services_awaiting_image_restore
+from reconciler.plan.backups.methods import can_change_method, find_implied_dump
 from reconciler.plan.backups.migrations import find_migration_ahead_of_dump
 from reconciler.plan.backups.needs import IMPLIED_BACKUP_FORMAT
 from reconciler.plan.backups.policies import (
@@ -54,6 +55,7 @@ from reconciler.plan.backups.policies import (
     find_backup_policy,
     find_backup_policy_in_deploys,
 )
+from reconciler.plan.backups.retention import count_kept_weeks
 from reconciler.plan.backups.store_changes import is_pruning_postponed
 from reconciler.plan.backups.verification import find_backup_to_spare
 from reconciler.plan.data.upgrades import (
@@ -198,8 +200,13 @@ def _build_backup_request(
             hint=f"try again: mill volume backup {volume}",
         )
     command = config.backup.command if config else ()
-    if config and config.backup.dump and (spec := state.live_spec(config.service)):
-        command = build_dump_command(config.backup.dump, spec.port)
+    dump = config.backup.dump if config else ""
+    has_fallback = can_change_method(state, volume, job)
+    method = job.method if has_fallback else ""
+    if method == "dump":
+        dump = find_implied_dump(state, volume)
+    if config and dump and (spec := state.live_spec(config.service)):
+        command = build_dump_command(dump, spec.port)
     alloc = ""
     holder_ids: tuple[str, ...] = ()
     if command:
@@ -244,13 +251,14 @@ def _build_backup_request(
         # An upgrade's backup is pinned only once it exists, and must displace none until then.
         keep=(config.backup.keep if config else 7) + bool(job.deploy),
         keep_daily=config.backup.keep_daily if config else 0,
+        keep_weekly=count_kept_weeks(config.volume.backup if config else None),
         has_default_retention=(config is not None or is_nightly) and not has_block,
         is_for_upgrade=bool(job.deploy),
         pinned=list_pinned_backups(state, volume),
         command=command,
         alloc=alloc,
         holders=holder_ids,
-        known=bool(backups.snapshots),
+        known=bool(backups.snapshots) and not _replaces_lost_repository(backups, job),
         recorded=tuple(snapshot.id for snapshot in backups.snapshots),
         last_job=backups.last.id if backups.last else "",
         anew=not job.due_ms or bool(restored_lineage_id(state, volume)),
@@ -262,14 +270,26 @@ def _build_backup_request(
         is_implied=is_implied,
         is_nightly=is_nightly,
         has_schedule=has_schedule,
-        has_short_pause=is_implied and not has_block,
+        has_short_pause=is_implied and not has_block and method != "long_pause",
         max_silence_s=MAX_OPTIONAL_BACKUP_SILENCE_S if is_optional else 0,
         spared=find_backup_to_spare(state, volume),
-        pause=config.backup.pause if config else True,
+        pause=method != "unpaused" and (config is None or config.backup.pause),
+        method=method,
+        has_fallback=has_fallback,
         env=container.env if container else (),
         files=container.files if container else (),
-        is_built_in_dump=bool(config and config.backup.dump),
+        is_built_in_dump=bool(dump),
     )
+
+
+def _replaces_lost_repository(backups: VolumeBackups, job: BackupJob) -> bool:
+    """Return True if a user backs up a volume whose backups are known to be gone.
+
+    A volume's own location is left out, because nothing shows whether its disk is mounted.
+    """
+    is_manual = not (job.due_ms or job.is_implied or job.deploy)
+    newest = backups.newest_snapshot
+    return is_manual and not backups.location and bool(newest and newest.id in backups.missing)
 
 
 def _choose_check(

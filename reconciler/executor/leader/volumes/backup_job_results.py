@@ -16,17 +16,31 @@ from reconciler.fsm.apply_backups import (
 )
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import BackupJob, BackupSnapshot
+from reconciler.plan.backups.methods import (
+    can_change_method,
+    choose_next_method,
+    describe_unpaused_database,
+)
+from reconciler.plan.backups.migrations import find_deploy_waiting_for_restore
 from reconciler.plan.backups.needs import IMPLIED_BACKUP_FORMAT
 from reconciler.plan.backups.policies import find_backup_in_previous_store, find_backup_policy
-from reconciler.plan.backups.verification import find_verification_problem
+from reconciler.plan.backups.problems import find_missing_backups
 from reconciler.plan.volume_recovery import NO_BACKUP_REASON
 
 
-def can_restore_clear_failed_test(state: State, volume: str) -> bool:
-    """Return True if a test has failed, and a restore repeats all of it: it runs no `check`."""
-    policy = find_backup_policy(state, volume)
-    has_check = policy is not None and policy.backup.check
-    return bool(find_verification_problem(state, volume).failure) and not has_check
+def build_method_change(
+    state: State, volume: str, job: BackupJob, report: BackupJobReport
+) -> c.RequeueBackupJob | None:
+    """Return the command that goes on with the next method, if a backup's own has failed."""
+    if (
+        not report.has_method_failed
+        or job.cancellation
+        or not can_change_method(state, volume, job)
+    ):
+        return None
+    reason = f"its dump has failed: {report.error}" if job.method == "dump" else ""
+    method = choose_next_method(state, volume, job, report.database)
+    return c.RequeueBackupJob(volume, job.id, method, reason)
 
 
 def build_activation_command(
@@ -35,7 +49,13 @@ def build_activation_command(
     """Return the command that makes the data of a finished restore job the volume's."""
     # Another volume's lineage is in another repository, and means nothing in this one.
     line = restored_lineage_id(state, volume) if is_seeded_by_user(job) else report.line
-    command = c.ActivateRestoredVolume(volume, job.id, line, kept_secrets=report.kept_secrets)
+    command = c.ActivateRestoredVolume(
+        volume,
+        job.id,
+        line,
+        kept_secrets=report.kept_secrets,
+        waiting_deploy=find_deploy_waiting_for_restore(state, volume),
+    )
     if report.owner == cluster_backup_lineage_id(state) and not job.seed_volume:
         command = replace(command, made_ms=int(report.line.rpartition("-")[2]))
     copy = find_volume_copy(state, volume, job.folder)
@@ -52,11 +72,7 @@ def build_end_command(
 ) -> c.EndBackupJob:
     """Return the command that records the result of a job."""
     policy = find_backup_policy(state, volume)
-    # Such a load may skip statements, and a restore runs no `check`.
-    has_own_load = policy is not None and policy.backup.overrides_load
-    was_verified = (job.kind == "verify" and not is_inconclusive(report)) or (
-        job.kind == "restore" and not report.error and not has_own_load
-    )
+    was_verified = job.kind == "verify" and not is_inconclusive(report)
     command = c.EndBackupJob(
         volume=volume,
         job=job.id,
@@ -69,6 +85,11 @@ def build_end_command(
         or sum(item.is_nightly for item in report.snapshots or ()) > MAX_SNAPSHOTS // 4,
         failure_count=_count_failures_to_retry(state, volume, job, report),
     )
+    # The records of a rebuilt cluster are older than the store, until its first job has ended.
+    if report.listed is not None and state.backups[volume].last and not job.seed_volume:
+        command = replace(command, missing=find_missing_backups(state, volume, report.listed))
+    if job.method == "unpaused" and not report.error:
+        command = replace(command, error=describe_unpaused_database(job))
     if report.no_backup and (previous := find_backup_in_previous_store(state.backups[volume])):
         return replace(
             command,

@@ -6,6 +6,7 @@ restored if the client or the leader goes away.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Iterator, Sequence
 from typing import Literal
 
@@ -25,13 +26,18 @@ from reconciler.fsm.state_records import VolumeBackups, VolumeRecord, VolumeReco
 from reconciler.plan.backups.policies import NO_STORE_HINT, NO_STORE_MESSAGE
 from reconciler.plan.backups.restore_warnings import (
     list_differences_from_backup,
-    warn_about_migrations_newer_than_data,
+    warn_about_restored_data,
     warn_about_secrets_newer_than_backup,
 )
 from reconciler.plan.backups.restored_passwords import list_kept_secrets
+from reconciler.plan.backups.undone_migrations import (
+    find_tasks_lost_with_volumes,
+    list_volumes_that_lack_task,
+)
 from reconciler.plan.volume_recovery import VolumeOutcome, list_volume_outcomes
 from reconciler.plan.volumes import volume_not_found_error
 
+TASK_START_TIMEOUT_S = 30.0
 _FINAL_PHASES: dict[str, Literal["done", "failed"]] = {
     "volume_done": "done",
     "volume_failed": "failed",
@@ -58,14 +64,49 @@ class RecoveryOperations(msgspec.Struct, frozen=True):
         if record is None:
             raise volume_not_found_error(ledger.state, volume)
         if not _was_requested_by(record, request_id):
-            recovery = VolumeRecovery(status="requested", request=request_id, by=by)
+            recovery = VolumeRecovery(status="requested", request=request_id, by=by, is_lost=True)
             await ledger.propose_command(c.MarkVolumeLost(volume, is_missing, recovery))
         yield BackupJobProgress(phase="doing", volume=volume, message="held until it is restored")
         async for step in self._follow([volume]):
+            if step.phase == "volume_done":
+                async for task_step in self._follow_migrations(volume):
+                    yield task_step
+                    if task_step.phase == "failed":
+                        return
             yield replace(step, phase=_FINAL_PHASES.get(step.phase, step.phase))
             if step.phase in _FINAL_PHASES:
                 return
         yield BackupJobProgress(phase="failed", volume=volume, reason="it is no longer held")
+
+    async def _follow_migrations(self, volume: str) -> AsyncIterator[BackupJobProgress]:
+        """Yield the progress of the tasks that the leader runs again on a volume's older data."""
+        ledger = self.backups.ledger
+        shown: set[str] = set()
+        deadline = ledger.clock.monotonic() + TASK_START_TIMEOUT_S
+        while runs := {
+            name: run
+            for name, run in find_tasks_lost_with_volumes(ledger.state).items()
+            if volume in list_volumes_that_lack_task(ledger.state, name)
+        }:
+            for name, run in runs.items():
+                if run is not None and run.has_ended:
+                    reason = (
+                        f"the data was restored, but it is older than task {name}, whose run "
+                        f"{run.id} has failed; see why with `mill logs {name}`, then run: "
+                        f"mill run {name}"
+                    )
+                    yield BackupJobProgress(phase="failed", volume=volume, reason=reason)
+                    return
+                if run is not None:
+                    deadline = ledger.clock.monotonic() + TASK_START_TIMEOUT_S
+                if name not in shown:
+                    shown.add(name)
+                    yield _note(volume, f"running task {name} again, because the data is older")
+            if ledger.clock.monotonic() > deadline:
+                waiting = f"{', '.join(runs)} will run once a node and its `depends_on` are ready"
+                yield _note(volume, f"warning: task {waiting}")
+                return
+            await asyncio.sleep(PROGRESS_POLL_INTERVAL_S)
 
     async def restore_all(self, request: str, by: str) -> AsyncIterator[BackupJobProgress]:
         """Restore each held volume, and return the progress of all. The others keep their data."""
@@ -166,7 +207,7 @@ def _find_warnings(state: State, volume: str, snapshot: str) -> Iterator[BackupJ
         *warn_about_secrets_newer_than_backup(
             state, volume, snapshot, list_kept_secrets(state, volume)
         ),
-        *warn_about_migrations_newer_than_data(state, volume, snapshot),
+        *warn_about_restored_data(state, volume, snapshot),
     ):
         yield _note(volume, f"warning: {warning}")
 

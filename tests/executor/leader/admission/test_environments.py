@@ -31,7 +31,7 @@ from reconciler.fsm.state_records import (
 )
 from reconciler.git.sources.preview_decisions import RefWithHeadCommit, plan_previews
 from reconciler.language.source_text_and_errors import InvalidManifestError
-from reconciler.plan.backups.restore_warnings import warn_about_migrations_newer_than_data
+from reconciler.plan.backups.restore_warnings import warn_about_restored_data
 from reconciler.plan.resource_reservations import is_preview_workload
 from reconciler.plan.warning_labels import list_warning_labels
 from tests.edge.dns.lookups import resolve_in_state
@@ -264,12 +264,12 @@ async def test_restore_names_the_migrations_that_the_data_may_lack(
         for key, spec in harness.cluster.state.task_specs.items()
     }
     state = replace(harness.cluster.state, task_specs=specs)
-    (warning,) = warn_about_migrations_newer_than_data(state, "db-staging", is_seeded=True)
+    (warning,) = warn_about_restored_data(state, "db-staging", is_seeded=True)
     assert warning.endswith("mill run migrate-staging")
     deployed_ms = state.tasks["migrate"].at_ms
     for taken_ms, count in ((deployed_ms - 1, 1), (deployed_ms + 1, 0)):
         backups = {"db": VolumeBackups(snapshots=(BackupSnapshot(id="ab", at_ms=taken_ms),))}
-        warnings = warn_about_migrations_newer_than_data(replace(state, backups=backups), "db")
+        warnings = warn_about_restored_data(replace(state, backups=backups), "db")
         assert [text.rpartition(": ")[2] for text in warnings] == ["mill run migrate"] * count
 
 

@@ -23,6 +23,7 @@ from reconciler.plan.backups.verification import (
     find_backup_kept_beyond_limit,
     find_backup_to_verify,
     find_verification_problem,
+    judge_backup,
 )
 from tests.executor.leader.backup_harness import DAY_MS, TIMEOUT_S, BackupHarness, backup_harness
 from tests.executor.virtual_time import enable_virtual_time
@@ -253,9 +254,6 @@ async def test_keep_spares_the_newest_verified_backup_only_while_tests_are_on(
         assert list_stored() == {verified, newest}
         assert find_backup_kept_beyond_limit(ledger.state, "db") == verified
         verified = newest
-    reason = automatic_verification.TOO_LARGE_REASON
-    too_large = {"db": replace(ledger.state.backups["db"], not_verified_reason=reason)}
-    assert find_backup_kept_beyond_limit(replace(ledger.state, backups=too_large), "db") == ""
     await site.deploy(verify_ms=VERIFY_NEVER_MS)
     assert {await site.back_up()} == list_stored()
 
@@ -285,6 +283,9 @@ async def test_failed_load_in_a_real_restore_is_a_failed_test_and_blocks_no_rest
     await site.deploy(check=())
 
     assert (await backup_harness.run_job("restore")).phase == "done"
+    assert site.list_alarms() == ["backup:db:verify"]
+    assert backup_harness.cluster.ledger.state.backups["db"].newest_snapshot.fault
+    assert (await backup_harness.run_job("verify")).phase == "done"
     await wait_until(lambda: site.list_alarms() == [])
 
 
@@ -293,3 +294,48 @@ async def test_dump_whose_service_cannot_start_in_isolation_fails_its_test(site:
     site.runtime.failing_starts["db"] = 1
     assert "empty volume and no network" in await site.until_tested(await site.back_up())
     assert site.list_alarms() == ["backup:db:verify"]
+
+
+@pytest.mark.parametrize("lack", [{"used_bytes": 11 * GB}, {"disk_free_bytes": GB}], ids=str)
+async def test_backup_that_cannot_be_tested_is_read_back(site: Site, lack: dict[str, int]) -> None:
+    def judge_all() -> list[str]:
+        return [*map(judge_backup, site.harness.cluster.ledger.state.backups["db"].snapshots)]
+
+    vars(site).update(lack)
+    assert await site.until_tested(await site.back_up()) == ""
+    site.harness.node.containers.output_chunks = (os.urandom(1 << 20),)
+    damaged = await site.back_up()
+    assert (judge_all(), site.runtime.started) == (["readable", ""], [])
+
+    packs = site.harness.node.store.glob("volumes/db/data/*/*")
+    max(packs, key=lambda path: path.stat().st_size).unlink()
+    site.harness.cluster.clock.step_ms += 31 * DAY_MS
+    await site.harness.stop_leader()  # or its schedule would add a backup
+    assert await site.until_tested(damaged)
+    assert site.list_alarms() == ["backup:db:verify"]
+    assert judge_all() == ["readable", "failed"]
+
+
+async def test_read_back_does_not_end_the_alarm_of_a_failed_test(site: Site) -> None:
+    site.runtime.failing_starts["db"] = 1
+    assert await site.until_tested(await site.back_up())
+    site.disk_free_bytes = GB
+    await site.back_up()
+    await site.harness.until(lambda backups: backups.not_verified_reason)
+    assert site.list_alarms() == ["backup:db:verify"]
+
+
+@pytest.mark.parametrize(("lost", "found_by"), [("snapshots/*", "backup"), ("*", "verify")])
+async def test_missing_backup_raises_an_alarm_that_a_new_backup_ends(
+    backup_harness: BackupHarness, lost: str, found_by: str
+) -> None:
+    backup_harness.start_leader()
+    site = Site(backup_harness)
+    await site.back_up()
+    for path in list(backup_harness.node.store.glob(f"volumes/db/{lost}")):
+        path.rename(backup_harness.node.store / path.name)
+    await backup_harness.run_job(found_by)
+    assert site.list_alarms() == ["backup:db:missing"]
+    await site.back_up()
+    await site.back_up()
+    assert site.list_alarms() == []

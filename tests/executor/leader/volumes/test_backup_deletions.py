@@ -29,7 +29,10 @@ from tests.plan.cluster import PlanningCluster
 from tests.plan.volume_restores import database, restored, running, volume
 
 DELETIONS = {
-    "jobs.py": ["test_last_backup_of_a_removed_service_deletes_nothing"],
+    "jobs.py": [
+        "test_last_backup_of_a_removed_service_deletes_nothing",
+        "test_failed_nights_leave_nothing_in_the_store",
+    ],
     "cluster_backups.py": ["test_copy_prunes_only_its_own_cluster_backups_and_is_reported"],
     "image_backups.py": ["test_image_is_kept_while_cluster_backup_needs_it"],
     "file_backups.py": [
@@ -54,7 +57,7 @@ def test_every_call_that_deletes_a_snapshot_has_a_test() -> None:
     }
     counts["restic.py"] -= 2  # the bodies of those two functions
     assert counts == {name: len(tests) for name, tests in DELETIONS.items()}
-    source = "".join(path.read_text() for path in (ROOT / "tests/executor").rglob("test_*back*.py"))
+    source = "".join(path.read_text() for path in (ROOT / "tests/executor").rglob("test_*.py"))
     assert [t for tests in DELETIONS.values() for t in tests if f"def {t}(" not in source] == []
 
 
@@ -110,8 +113,8 @@ async def test_default_retention_spares_the_backups_of_a_removed_block(
     cluster = start_cluster(keep=30)
     stated = await back_up(node, cluster.state)
     cluster.deploy(database("db"))
-    later = await back_up(node, cluster.state, 8)
-    assert list_stored(node) == {*stated, *later[1:]}
+    later = await back_up(node, cluster.state, 9)
+    assert list_stored(node) == {*stated, later[0], *later[2:]}, "the week's first one stays"
 
 
 @pytest.mark.slow

@@ -13,7 +13,6 @@ from msgspec.structs import replace
 
 from reconciler.alarms.restore_rules import evaluate_rival_alarms
 from reconciler.errors import Conflict, MillError
-from reconciler.executor.agent.backups import file_backups
 from reconciler.executor.leader.cluster_backup import create_backup
 from reconciler.executor.leader.volumes.new_volume_restores import restore_new_volumes
 from reconciler.executor.leader.volumes.recovery_operations import RecoveryOperations
@@ -114,28 +113,6 @@ async def test_failed_backup_is_retried_and_the_retry_gives_way_to_a_user(
     assert (done.failure, done.failure_count) == ("", 0)
 
 
-@pytest.mark.slow
-async def test_volume_without_a_block_is_backed_up_nightly_and_paused_once_a_night(
-    backup_harness: BackupHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    cluster = backup_harness.cluster
-    volume = Volume(name="rows", path="/data", size_bytes=10**6)
-    await cluster.has_ended(await cluster.deploy(slow_start_service("web", volumes=(volume,))))
-    backup_harness.node.init_repositories("volumes/rows")
-    directory = backup_harness.node.volumes / cluster.ledger.state.volumes["rows"].folder
-    (directory / "PG_VERSION").write_text("17")
-    await backup_harness.advance(DAY_MS)
-    first = await backup_harness.until(lambda backups: backups.last is not None, "rows")
-    assert [(item.is_nightly, item.is_unpaused) for item in first.snapshots] == [(True, False)]
-
-    monkeypatch.setattr(file_backups, "SHORT_PAUSE_S", 0)
-    await backup_harness.advance(DAY_MS)
-    failed = await backup_harness.until(lambda backups: backups.failure, "rows")
-    (problem,) = find_backup_problems(cluster.ledger.state, cluster.clock.wall_ms())
-    assert 'backup { dump = "postgres" }' in problem.text
-    assert (failed.failure_count, len(backup_harness.node.containers.paused_allocs)) == (0, 2)
-
-
 async def test_job_that_keeps_raising_fails_and_does_not_block_the_next_one(
     backup_harness: BackupHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -191,7 +168,9 @@ async def test_restore_can_be_undone(backup_harness: BackupHarness) -> None:
     assert content == f"rows{alloc.id}\n", "what was restored, and what its container wrote since"
     assert [item.folder for item in now.copies] == [before]
     (backup,) = ledger.state.backups["db"].snapshots
-    assert (backup.bytes, bool(backup.verified_ms), backup.fault) == (4, True, ""), "it was tried"
+    assert (backup.bytes, bool(backup.verified_ms), backup.fault) == (4, False, ""), (
+        "it had no test"
+    )
     assert (await backup_harness.run_job("restore", before)).phase == "done"
     assert ledger.state.volumes["db"].folder == before
     missing = await backup_harness.run_job("restore", "ffff")
@@ -423,7 +402,7 @@ async def test_volume_is_unprotected_in_a_new_store_until_mill_has_backed_it_up_
     cluster.clock.step_ms += 8 * DAY_MS
     newest = (await backup_harness.run_job("backup")).snapshot
     stored = {path.name[:8] for path in (node.store / "volumes/db/snapshots").iterdir()}
-    assert stored == {old[-1], newest}, "the restore has verified the older one"
+    assert stored == {newest}
 
 
 async def test_lost_volume_stays_held_if_only_the_previous_store_has_its_backup(

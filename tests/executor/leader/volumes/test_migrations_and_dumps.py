@@ -15,6 +15,7 @@ from reconciler.plan.backups.migrations import (
     describe_wait_of_deploy,
     must_dump_give_way,
 )
+from reconciler.plan.backups.undone_migrations import list_volumes_that_lack_task
 from tests.executor.leader.backup_harness import DAY_MS, TIMEOUT_S, BackupHarness, backup_harness
 from tests.executor.world import service, task
 from tests.support.wait import wait_until
@@ -130,7 +131,7 @@ async def test_manual_run_of_migration_that_names_no_database_waits_too(
 
 
 @pytest.mark.parametrize("changes_database", [False, True])
-async def test_migration_waits_for_a_restore_unless_the_restore_waits_for_its_deploy(
+async def test_migration_waits_for_a_restore_even_if_its_deploy_changes_the_database(
     backup_harness: BackupHarness, changes_database: bool
 ) -> None:
     cluster = backup_harness.cluster
@@ -143,16 +144,32 @@ async def test_migration_waits_for_a_restore_unless_the_restore_waits_for_its_de
     migration = task("migrate", "done", run="before", depends_on=("db",))
     deploy = await cluster.deploy(*changed, tasks=(migration,))
     state = await cluster.until(lambda s: s.runs or s.deploys[deploy].waiting_since_ms)
-    assert bool(state.runs) == changes_database
+    assert not state.runs
     assert not describe_wait_of_deploy(state, "d-0"), "another deploy does not wait"
-    if not changes_database:
-        notice = await wait_for_notice(backup_harness, deploy)
-        assert "waits for the restore of volume db" in notice
-        assert f"mill cancel {deploy}" in notice
+    notice = await wait_for_notice(backup_harness, deploy)
+    assert "waits for the restore of volume db" in notice
+    assert f"mill cancel {deploy}" in notice
 
     backup_harness.start_leader()
     restore = (await backup_harness.until(lambda backups: backups.job is None)).last
     assert (restore.swapped, restore.error) == (True, "")
     assert (await cluster.has_ended(deploy)).outcome == "deployed"
     (run,) = cluster.ledger.state.runs.values()
-    assert changes_database or run.scheduled_ms >= restore.ended_ms
+    assert run.scheduled_ms >= cluster.ledger.state.backups["db"].restores[0].at_ms
+    assert not list_volumes_that_lack_task(cluster.ledger.state, "migrate")
+
+
+async def test_restore_does_not_come_between_a_migration_and_its_end(
+    backup_harness: BackupHarness,
+) -> None:
+    cluster = backup_harness.cluster
+    backup_harness.start_leader()
+    await backup_harness.run_job("backup")
+    deploy = await deploy_migration(backup_harness, "ok")
+    (run,) = (await cluster.until(lambda s: any(r.started_ms for r in s.runs.values()))).runs
+    job = await backup_harness.operations.start_job("restore", "db")
+    await wait_until(lambda: "for the deploy" in backup_harness.operations.job_progress(job.id))
+    cluster.nodes["node-1"].runtime.ended[run].set_result(ContainerExit(0, oom=False))
+    assert (await cluster.has_ended(deploy)).outcome == "deployed"
+    assert (await backup_harness.until(lambda backups: backups.job is None)).last.error == ""
+    assert list_volumes_that_lack_task(cluster.ledger.state, "migrate") == ["db"]
