@@ -223,3 +223,13 @@ async def test_read_back_stops_at_its_limit_and_finds_damage(
     report = await node.restore("damaged", verify=True, read_back_bytes=1 << 30)
     assert report.error
     assert not is_inconclusive(report), report.error
+
+
+@pytest.mark.soak
+async def test_backup_whose_data_is_gone_fails_its_test(node: BackupTestNode) -> None:
+    node.containers.output_chunks = (os.urandom(1 << 20),)
+    await node.back_up("one", dumps=True)
+    max((node.store / "volumes/db/data").glob("*/*"), key=lambda path: path.stat().st_size).unlink()
+    report = await node.restore("two", verify=True, file="rows")
+    assert not is_inconclusive(report), report.error
+    assert "missing" in report.error

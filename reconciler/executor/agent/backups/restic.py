@@ -76,6 +76,7 @@ _LASTING_ERROR_RES = (
     _READ_ONLY_RE,
 )
 """Match the errors that no retry cures. restic 0.17 and newer retry them for 15 minutes."""
+_PACK_PREFIX = "<data/"
 _TEMPORARY_PACK_PREFIX = "restic-temp-pack-"
 _NO_REPOSITORY_MESSAGES = (
     "no such file or directory",
@@ -130,7 +131,7 @@ class StoreDirectoryMissingError(BackupStoreError):
 
 
 class DamagedSnapshotError(BackupStoreError):
-    """The repository has a snapshot that cannot be listed."""
+    """The repository has a snapshot that cannot be listed, or whose data is gone."""
 
     problem_type = "damaged-snapshot"
 
@@ -845,7 +846,13 @@ def _classify_error(repository: ResticRepository, stderr_lines: list[str]) -> Ba
             f"the backup store {location} refused the key: {reason}",
             hint="check the key, which has the form ID:KEY, and its permissions for this bucket",
         )
-    if any(message in text for message in _NO_REPOSITORY_MESSAGES):
+    is_missing = any(message in text for message in _NO_REPOSITORY_MESSAGES)
+    if is_missing and _PACK_PREFIX in reason:
+        return DamagedSnapshotError(
+            f"data of the backup is missing from {location}: {reason}",
+            hint="choose another backup with --at",
+        )
+    if is_missing:
         return RepositoryNotFoundError(
             f"no backups found at {location}: {reason}",
             hint="check the bucket's name and the path"

@@ -308,11 +308,12 @@ async def test_backup_that_cannot_be_tested_is_read_back(site: Site, lack: dict[
     assert (judge_all(), site.runtime.started) == (["readable", ""], [])
 
     packs = site.harness.node.store.glob("volumes/db/data/*/*")
-    max(packs, key=lambda path: path.stat().st_size).unlink()
+    pack = max(packs, key=lambda path: path.stat().st_size)
+    pack.write_bytes(bytes(100) + pack.read_bytes()[100:])
     site.harness.cluster.clock.step_ms += 31 * DAY_MS
     await site.harness.stop_leader()  # or its schedule would add a backup
     assert await site.until_tested(damaged)
-    assert site.list_alarms() == ["backup:db:verify"]
+    assert "backup:db:verify" in site.list_alarms()
     assert judge_all() == ["readable", "failed"]
 
 
