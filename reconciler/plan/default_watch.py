@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployTrigger, ServiceChange
 from reconciler.language.spec import ServiceSpec, Workload
-from reconciler.plan.data.third_party_services import has_implied_upgrades
+from reconciler.plan.data.third_party_services import keeps_digest_for_data
 from reconciler.plan.releases.unproven_deploys import runs_unproven_version
 from reconciler.plan.releases.watch_scope import is_emergency
 from reconciler.plan.resource_reservations import is_preview_workload
@@ -49,7 +49,8 @@ def is_guarded_by_default(
         if new.skips_watch or new.upgrade or is_preview_workload(new):
             return False
         live = state.live_revision(new.name)
-        is_upgrade = has_implied_upgrades(new) and live is not None and live.digest != change.digest
+        is_new_image = live is not None and live.digest != change.digest
+        is_upgrade = is_new_image and keeps_digest_for_data(state, new)
         if stops_first_for_data(change.strategy, old, new) and (is_upgrade or not before_switch):
             return False
     return True

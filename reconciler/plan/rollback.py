@@ -28,6 +28,7 @@ from reconciler.fsm.state_records import (
     persistent_volumes,
 )
 from reconciler.language.spec import TaskSpec, Workload, container_secret_names
+from reconciler.plan.data.upgraded_data_advice import advise_on_data
 from reconciler.plan.deploy_plan import DeployPlan
 from reconciler.plan.diff import MANUAL_OWNER, DesiredService, ServiceDiff
 from reconciler.plan.merged_warnings import merge_warnings
@@ -390,6 +391,8 @@ def list_rollback_warnings(
         restarts += describe_changed_mounts(
             state.spec_of_revision(live), targets.get(change.service)
         )
+        if target := targets.get(change.service):
+            restarts += advise_on_data(state, target, change.digest)
         keeps_containers = any(slot.keep for slot in change.slots)
         if (
             change.slots

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, ServiceChange
 from reconciler.language.spec import ServiceSpec
+from reconciler.plan.data.start_order import pair_apps_with_other_services
 from reconciler.plan.worker_failures import is_failing
 
 if TYPE_CHECKING:
@@ -68,8 +69,16 @@ def add_dependency_advice(text: str, deploy: Deploy) -> str:
     return f"{text}; if {failed} needs {names} to become healthy, add that to its `depends_on`"
 
 
-def select_waiting_workers(state: State, deploy: Deploy, now_ms: int) -> dict[str, list[str]]:
-    """Return the workers that should start last, each with the services to wait for.
+def merge_waits(*waits: Mapping[str, list[str]]) -> dict[str, list[str]]:
+    """Return all waits of each service, which may be both a worker and part of a migrating app."""
+    merged: dict[str, list[str]] = {}
+    for name, awaited in (item for mapping in waits for item in mapping.items()):
+        merged.setdefault(name, []).extend(awaited)
+    return merged
+
+
+def select_waiting_services(state: State, deploy: Deploy, now_ms: int) -> dict[str, list[str]]:
+    """Return the workers and migrating apps that start last, each with the services to wait for.
 
     A rollback or a restart runs a version that has taken jobs before. A failing worker may be the
     reason why the routed service is unhealthy.
@@ -79,10 +88,14 @@ def select_waiting_workers(state: State, deploy: Deploy, now_ms: int) -> dict[st
     # A previous leader may have begun to replace a worker.
     begun = {service for service, _ in deploy.vacated}
     begun |= {alloc.service for alloc in state.allocs_of_deploy(deploy.id) if alloc.started_ms}
+    waits = merge_waits(
+        pair_workers_with_routed_services(deploy.changes, state.specs),
+        pair_apps_with_other_services(state, deploy.changes, state.specs),
+    )
     return {
-        worker: routed
-        for worker, routed in pair_workers_with_routed_services(deploy.changes, state.specs).items()
-        if worker not in begun and not is_failing(state, worker, now_ms)
+        name: awaited
+        for name, awaited in waits.items()
+        if name not in begun and not is_failing(state, name, now_ms)
     }
 
 

@@ -9,9 +9,10 @@ from collections.abc import Callable
 
 import pytest
 
+from reconciler.fsm.state import State
 from reconciler.language import spec as specs
 from reconciler.language.read import read_manifest
-from reconciler.plan.data.third_party_services import has_implied_upgrades
+from reconciler.plan.data.upgrades import list_upgrade_volumes
 from tests.docs.pages import find_inline_code, read_table
 
 _ROUTED = 'route "example.org" { }; %s'
@@ -31,7 +32,7 @@ DEFAULTS: dict[str, tuple[str, Callable[[specs.ServiceSpec], bool]]] = {
     ),
     "upgrade { backup = [] }": (
         _BESIDE_VOLUME,
-        lambda spec: has_implied_upgrades(spec) or bool(spec.upgrade_volume_names),
+        lambda spec: bool(list_upgrade_volumes(State(), spec)),
     ),
     'pull = "always"': (_BESIDE_VOLUME, lambda spec: spec.pull == "missing"),
     'strategy = "surge"': (

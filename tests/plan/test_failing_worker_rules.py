@@ -11,7 +11,7 @@ from reconciler.plan.failing_worker_advice import add_advice_on_failing_worker
 from reconciler.plan.releases.migrations import describe_impact_of_failed_deploys
 from reconciler.plan.releases.watch_scope import explain_failure_without_revert
 from reconciler.plan.worker_failures import is_failing, select_workers_to_watch
-from reconciler.plan.worker_order import select_waiting_workers
+from reconciler.plan.worker_order import select_waiting_services
 from tests.plan.watched_release import DEPLOY, NEXT, WEB, edit_release
 
 CRASHED = {"worker.reason": "exited with code 1", "worker.status": "starting"}
@@ -112,7 +112,7 @@ def test_worker_is_failing_until_it_has_recovered_for_a_minute(edits, recently, 
 )
 def test_only_an_unstarted_worker_of_a_new_version_waits_for_web(edits, waits):
     state = edit_release({"worker.started_ms": 0} | edits)
-    assert bool(select_waiting_workers(state, state.deploys[DEPLOY], 0)) == waits
+    assert bool(select_waiting_services(state, state.deploys[DEPLOY], 0)) == waits
 
 
 @pytest.mark.parametrize(
@@ -160,7 +160,7 @@ def test_alarm_names_only_the_deploys_that_ran_a_worker():
 )
 def test_service_that_takes_traffic_without_a_main_port_is_no_worker(edits, waiting):
     state = edit_release({"state.allocations": {}} | edits)
-    assert select_waiting_workers(state, state.deploys[DEPLOY], 1000) == waiting
+    assert select_waiting_services(state, state.deploys[DEPLOY], 1000) == waiting
 
 
 def test_crashed_replica_and_one_in_a_crash_loop_are_a_failing_majority():

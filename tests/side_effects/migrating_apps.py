@@ -111,6 +111,7 @@ class Disks:
     failing_images: set[str] = field(default_factory=set)
     loaders: list[str] = field(default_factory=list)
     starts: list[str] = field(default_factory=list)
+    requests: list[Any] = field(default_factory=list)
 
 
 class _MigratingRuntime(OracleRuntime):
@@ -161,6 +162,7 @@ class _MigratingRuntime(OracleRuntime):
     async def _back_up(self, now_ms: Callable[[], int], request: Any) -> BackupJobReport:
         volume = request.place.name.removeprefix("volumes/")
         backups = self.disks.backups[volume]
+        self.disks.requests.append(request)
         if self.disks.is_store_silent:
             await asyncio.sleep(request.max_silence_s or STALL_TIMEOUT_S)
             return BackupJobReport(done=True, error="the store did not respond")

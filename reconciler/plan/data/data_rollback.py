@@ -27,6 +27,8 @@ from reconciler.plan.backups.restore_warnings import (
     find_migrations_newer_than,
     warn_about_secrets_newer_than_backup,
 )
+from reconciler.plan.data.changeable_data import find_changeable_data
+from reconciler.plan.data.third_party_services import may_migrate_data
 from reconciler.plan.data.upgrades import (
     find_first_attempt,
     list_kept_upgrades,
@@ -115,22 +117,23 @@ def _list_affected_workloads(
     """Return a service, and the workloads of its stack with its image or one of `digests`.
 
     A second instance with data of its own is left out, because its old image might not start. If
-    the image keeps data in another service, only an `upgrade` block shows that it is no worker.
+    the image keeps data in another service, only an `upgrade` block or a database shows that it is
+    no worker.
     """
-    live = state.live_spec(service)
-    mounted = {volume.name for volume in persistent_volumes(live)}
-    has_remote_data = live is not None and not mounted.issuperset(live.upgrade_volume_names)
+    mounted = {volume.name for volume in persistent_volumes(state.live_spec(service))}
     restored = {backup.volume for backup in upgrade.backups}
+    has_remote_data = not mounted.issuperset(restored)
     servers = {*services_using_volumes(state, restored)}
 
     def is_independent(name: str) -> bool:
         spec = state.live_spec(name)
-        if name == service or spec is None or (has_remote_data and spec.upgrade is None):
+        if name == service or spec is None:
+            return False
+        changeable = find_changeable_data(state, spec)
+        if has_remote_data and spec.upgrade is None and not changeable.databases:
             return False
         data = {*spec.upgrade_volume_names, *(item.name for item in persistent_volumes(spec))}
-        is_writer = spec.upgrade_volume_names or any(
-            not v.read_only for v in persistent_volumes(spec)
-        )
+        is_writer = spec.upgrade_volume_names or changeable.is_mounted or changeable.databases
         return bool(is_writer) and data.isdisjoint(restored) and not _is_client(spec, servers)
 
     return set(filterfalse(is_independent, list_workloads_with_image(state, service, digests)))
@@ -182,11 +185,14 @@ def _select_attempts(state: State, name: str, to: int | None) -> Sequence[Upgrad
     """Return a service's upgrades up to the one that the rollback undoes."""
     records = list_kept_upgrades(state, name)
     if not records:
+        digests = {revision.digest for revision in state.services[name].revisions}
+        hint = f"to go back without the data, run: mill rollback {name}"
+        if len(digests) > 1 and may_migrate_data(state, state.live_spec(name)):
+            hint = f"the old image may not read the present data; {_advise_on_manual_way(name)}"
         raise Conflict(
             f"cannot roll back {name} with its data: no upgrade of it has a backup",
-            hint="mill makes one before a new image of a service with an `upgrade` block, or with "
-            "someone else's image and a volume; to go back without the data, run: mill rollback "
-            + name,
+            hint="mill makes one before someone else's new image, or if the service has an "
+            f"`upgrade` block; {hint}",
         )
     numbers = [dict(record.revisions)[name].number for record in records]
     choices = {
@@ -446,12 +452,14 @@ def _list_warnings(
         )
     for desired in services:
         yield from describe_changed_mounts(state.live_spec(desired.spec.name), desired.spec)
-        for volume in persistent_volumes(desired.spec):
-            if volume.name not in rollback.volumes and not volume.read_only:
-                yield (
-                    f"volume {volume.name} of {desired.spec.name} is not restored, because the "
-                    "upgrade did not back it up"
-                )
+        data = find_changeable_data(state, desired.spec)
+        volumes = (volume.name for volume in (*data.volumes, *data.database_volumes))
+        left = [f"volume {name}" for name in volumes if name not in rollback.volumes]
+        for storage in (*left, *(f"folder {name}" for name in data.folders)):
+            yield (
+                f"{storage} of {desired.spec.name} is not restored, because the upgrade did not "
+                "back it up"
+            )
     users = services_using_volumes(state, rollback.volumes)
     taken_ms = min(backup.at_ms for backup in rollback.backups)
     for name, service in sorted(state.services.items()):

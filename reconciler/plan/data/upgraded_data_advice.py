@@ -9,30 +9,44 @@ from msgspec.structs import replace
 from reconciler.fsm.allocation_index import find_allocs_of_service
 from reconciler.fsm.image_build_inputs import workload_image_and_digest
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Allocation, Deploy, DeployFailure, persistent_volumes
+from reconciler.fsm.state_records import Allocation, Deploy, DeployFailure
 from reconciler.language.spec import ServiceSpec
+from reconciler.plan.data.changeable_data import find_changeable_data
 from reconciler.plan.data.data_rollback import try_plan_data_rollback
 from reconciler.plan.data.database_upgrades import has_same_data_format
+from reconciler.plan.data.third_party_services import may_migrate_data, runs_third_party_image
 from reconciler.plan.data.upgrades import find_first_attempt, list_kept_upgrades
-from reconciler.plan.diff import DesiredService
 from reconciler.plan.releases.release_advice import advise_release
-from reconciler.plan.releases.roll_forwards import is_roll_forward, may_migrate_data
+from reconciler.plan.releases.roll_forwards import is_roll_forward
 from reconciler.plan.releases.versions import WorkloadVersion, get_version
 from reconciler.plan.stored_reasons import is_probe_failure
 
 
-def advise_on_data(state: State, services: Iterable[DesiredService]) -> Iterator[str]:
-    """Yield a warning for each service that a plain rollback takes back past an upgrade."""
-    for desired in services:
-        name = desired.spec.name
-        image, digest = workload_image_and_digest(state, name)
-        if name not in state.services or has_same_data_format(desired.spec.image, image):
-            continue
-        steps = [(r.old_digest, r.new_digest) for r in state.services[name].upgrades if r.backups]
-        if (desired.digest, digest) in steps:
-            command = _find_data_rollback_command(state, name, desired.digest)
-            advice = command and f"; to restore that too, and lose later writes, run: {command}"
-            yield f"the old image of {name} may not read its upgraded data{advice}"
+def advise_on_data(state: State, old: ServiceSpec, old_digest: str) -> Iterator[str]:
+    """Yield a warning if a plain rollback takes a service back past an upgrade."""
+    name = old.name
+    live = state.live_spec(name)
+    digest = workload_image_and_digest(state, name)[1]
+    if live is None or digest == old_digest or has_same_data_format(old.image, live.image):
+        return
+    steps = [(r.old_digest, r.new_digest) for r in state.services[name].upgrades if r.backups]
+    is_implied = runs_third_party_image(live) and may_migrate_data(state, live)
+    if (old_digest, digest) in steps or (
+        is_implied and is_older_image(state, name, old_digest, digest)
+    ):
+        command = _find_data_rollback_command(state, name, old_digest)
+        advice = command and f"; to restore that too, and lose later writes, run: {command}"
+        yield f"the old image of {name} may not read its upgraded data{advice}"
+
+
+def describe_lasting_changes(state: State, name: str, databases: Iterable[str]) -> str:
+    """Return a failed deploy's warning about an app whose new image has started."""
+    command = _find_data_rollback_command(state, name, workload_image_and_digest(state, name)[1])
+    advice = command and f", or undo them, and lose later writes, with: {command}"
+    return (
+        f"the new image of {name} has started, and any changes by it to {' and '.join(databases)} "
+        f"remain; if the old image fails on them, deploy the new one again{advice}"
+    )
 
 
 def advise_on_service_left_down(state: State, name: str) -> str:
@@ -41,7 +55,7 @@ def advise_on_service_left_down(state: State, name: str) -> str:
     """
     live = state.live_revision(name)
     spec = state.live_spec(name)
-    if live is None or spec is None or not may_migrate_data(spec):
+    if live is None or spec is None or not may_migrate_data(state, spec):
         return ""
     allocs = find_allocs_of_service(state.allocations, name)
     own = [alloc for alloc in allocs if alloc.digest == live.digest]
@@ -66,7 +80,7 @@ def add_advice_on_downgrade(state: State, deploy: Deploy, failure: DeployFailure
     if change is None or live is None or change.digest == live.digest or is_roll_forward(deploy):
         return failure
     spec = state.spec_of_revision(live)
-    if failure.has_external_cause or not deploy.pulls_done or not may_migrate_data(spec):
+    if failure.has_external_cause or not deploy.pulls_done or not may_migrate_data(state, spec):
         return failure
     if not is_older_image(state, spec.name, change.digest, live.digest):
         return failure
@@ -112,24 +126,27 @@ def _describe_recovery_options(
 
 def _find_data_rollback_command(state: State, name: str, digest: str) -> str:
     """Return the command that restores an old image with its data, or "" if there is none."""
-    command = f"mill rollback {name} --with-data"
-    default = try_plan_data_rollback(state, name, None)
-    if default and default.upgrade.old_digest == digest:
-        return command
-    attempts = [record for record in list_kept_upgrades(state, name) if record.old_digest == digest]
-    deploy_id = find_first_attempt(attempts).deploy if attempts else ""
-    if deploy_id and try_plan_data_rollback(state, name, deploy_id):
-        return f"{command} --to {deploy_id}"
-    return ""
+    plan = try_plan_data_rollback(state, name, None)
+    options = []
+    if plan is None or plan.upgrade.old_digest != digest:
+        attempts = [item for item in list_kept_upgrades(state, name) if item.old_digest == digest]
+        deploy_id = find_first_attempt(attempts).deploy if attempts else ""
+        plan = try_plan_data_rollback(state, name, deploy_id) if deploy_id else None
+        options.append(f"--to {deploy_id}")
+    if plan is None:
+        return ""
+    options += [f"--volume {item.backup.volume}" for item in plan.volumes if item.is_foreign]
+    return " ".join((f"mill rollback {name} --with-data", *options))
 
 
 def _describe_way_back(state: State, spec: ServiceSpec, old_digest: str) -> str:
     if command := _find_data_rollback_command(state, spec.name, old_digest):
         return f"go back with the data ({command})"
-    volumes = persistent_volumes(spec)
+    data = find_changeable_data(state, spec)
+    volumes = data.volumes or data.database_volumes
     if not volumes:
         return "restore a backup of its data from before the upgrade"
-    volume = next((item for item in volumes if not item.read_only), volumes[0])
+    volume = volumes[0]
     steps = f"restore a backup from before the upgrade (mill volume restore {volume.name})"
     if workload_image_and_digest(state, spec.name)[1] != old_digest:
         steps = f"stop it (mill scale {spec.name}=0), {steps} and deploy the old image"

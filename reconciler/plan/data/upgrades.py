@@ -29,9 +29,11 @@ from reconciler.plan.backups.needs import (
     is_backup_declined,
     mounts_by_volume,
 )
+from reconciler.plan.data.changeable_data import find_changeable_data
 from reconciler.plan.data.third_party_services import (
     find_revisions_that_followed_tag,
-    has_implied_upgrades,
+    keeps_digest_for_data,
+    runs_third_party_image,
 )
 
 KEPT_UPGRADES = 2
@@ -39,6 +41,11 @@ KEPT_UPGRADES = 2
 the tag, because a bot may bump the digest twice before anyone notices a problem."""
 MAX_OPTIONAL_BACKUP_SILENCE_S = 30
 """How long an implied upgrade waits for a silent store, node or other job."""
+DATABASE_BACKUP_TIMEOUT_S = 115
+"""How long a deploy waits for the backup of another service's database. Stopping that backup may
+take the rest of two minutes."""
+DATABASE_BACKUP_FORMAT = 23
+"""The first format whose nodes keep the upgrades of a service without a volume."""
 
 
 def is_upgrade(state: State, spec: Workload | None, digest: str) -> bool:
@@ -58,7 +65,13 @@ def _is_new_image(state: State, spec: Workload, digest: str) -> bool:
     return bool(digests) and digest not in digests
 
 
-def needs_backup(state: State, origin: DeployTrigger, spec: Workload | None, digest: str) -> bool:
+def needs_backup(
+    state: State,
+    origin: DeployTrigger,
+    spec: Workload | None,
+    digest: str,
+    planned: Sequence[Workload] = (),
+) -> bool:
     """Return True for an upgrade that a backup precedes. Rollbacks and previews take none."""
     if origin.kind not in MANIFEST_ORIGINS or not isinstance(spec, ServiceSpec):
         return False
@@ -67,12 +80,12 @@ def needs_backup(state: State, origin: DeployTrigger, spec: Workload | None, dig
     if spec.upgrade is not None:
         return _is_new_image(state, spec, digest)
     return (
-        has_implied_upgrades(spec)
+        runs_third_party_image(spec)
         and state.store is not None
         and not state.drill
         and state.all_nodes_support_format(IMPLIED_BACKUP_FORMAT)
         and _is_new_image(state, spec, digest)
-        and bool(list_volumes_to_back_up(state, spec))
+        and bool(list_volumes_to_back_up(state, spec, planned))
     )
 
 
@@ -84,10 +97,9 @@ def list_unrecorded_upgrades(state: State, deploy: Deploy) -> list[ServiceChange
         change
         for change in deploy.changes
         if change.action in ("create", "update")
-        and needs_backup(
-            state, deploy.origin, spec := state.specs.get(change.spec_hash), change.digest
-        )
-        and not (has_implied_upgrades(spec) and _has_begun(state, deploy))
+        and (spec := state.specs.get(change.spec_hash))
+        and needs_backup(state, deploy.origin, spec, change.digest)
+        and not (spec.upgrade is None and _has_begun(state, deploy))
     ]
 
 
@@ -96,26 +108,32 @@ def _has_begun(state: State, deploy: Deploy) -> bool:
     return bool(deploy.vacated) or any(run.deploy == deploy.id for run in state.runs.values())
 
 
-def list_upgrade_volumes(state: State, spec: ServiceSpec) -> tuple[str, ...]:
-    """Return the volumes that an `upgrade` block names or implies.
+def list_upgrade_volumes(
+    state: State, spec: ServiceSpec, planned: Sequence[Workload] = ()
+) -> tuple[str, ...]:
+    """Return the volumes that an `upgrade` block lists, or else those that a new image may migrate.
 
     The new image cannot migrate a read-only volume, and going back would undo its writer's work.
     """
-    if spec.upgrade is not None:
-        return spec.upgrade_volume_names
-    mounts = mounts_by_volume(state)
-    return tuple(
+    names = spec.upgrade_volume_names
+    if spec.upgrade and (spec.upgrade.backup is not None or not runs_third_party_image(spec)):
+        return names
+    data = find_changeable_data(state, spec, planned)
+    volumes = () if spec.upgrade else data.volumes
+    mounts = mounts_by_volume(state) if volumes else {}
+    names += tuple(
         volume.name
-        for volume in persistent_volumes(spec)
-        if volume.needs_backup
-        and not volume.read_only
-        and not is_backup_declined([volume, *mounts.get(volume.name, ())])
+        for volume in volumes
+        if volume.needs_backup and not is_backup_declined([volume, *mounts.get(volume.name, ())])
     )
+    return tuple(dict.fromkeys(names))
 
 
-def list_volumes_to_back_up(state: State, spec: ServiceSpec) -> list[str]:
+def list_volumes_to_back_up(
+    state: State, spec: ServiceSpec, planned: Sequence[Workload] = ()
+) -> list[str]:
     """Return the volumes that precede a service's upgrade. A new volume has nothing to save."""
-    records = (state.volumes.get(name) for name in list_upgrade_volumes(state, spec))
+    records = (state.volumes.get(name) for name in list_upgrade_volumes(state, spec, planned))
     return [record.name for record in records if record and (record.has_data or record.is_held)]
 
 
@@ -135,6 +153,21 @@ def is_optional_backup(state: State, volume: str, job: BackupJob) -> bool:
     return not find_service_that_requires_backup(state, deploy, volume)
 
 
+def is_backup_for_client(state: State, deploy_id: str, volume: str) -> bool:
+    """Return True if a deploy backs up a database only because an upgraded app depends on it.
+
+    Other apps may use that database, so the backup must be brief.
+    """
+    deploy = state.deploys.get(deploy_id)
+    if deploy is None or deploy.data_rollback:
+        return False
+    specs = (state.specs[change.spec_hash] for change in list_unrecorded_upgrades(state, deploy))
+    return not any(
+        volume in (*spec.upgrade_volume_names, *(item.name for item in spec.volumes))
+        for spec in specs
+    )
+
+
 def list_missing_backups(state: State, deploy: Deploy) -> list[str]:
     """Return the volumes that a deploy has yet to back up."""
     names = {
@@ -145,11 +178,13 @@ def list_missing_backups(state: State, deploy: Deploy) -> list[str]:
     return sorted(names - {backup.volume for backup in deploy.upgrade_backups})
 
 
-def describe_upgrade(state: State, spec: ServiceSpec, digest: str) -> str:
+def describe_upgrade(
+    state: State, spec: ServiceSpec, digest: str, planned: Sequence[Workload] = ()
+) -> str:
     """Return the line of a plan that announces an upgrade and its backups."""
     verb = "is" if digest else "may be"
     subject = f"this {verb} an upgrade of {spec.name}, whose new image may migrate its data"
-    names = list_volumes_to_back_up(state, spec)
+    names = list_volumes_to_back_up(state, spec, planned)
     if not names:
         return f"{subject}; no volume is backed up first"
     if state.store is None:
@@ -187,7 +222,7 @@ def list_workloads_with_image(
 
 def find_kept_digests(specs: Sequence[Workload], state: State) -> dict[str, str]:
     """Return the digest of each workload of a manifest that must not follow its tag, because it
-    has the image of a service whose upgrades need a backup.
+    has the image of a service that keeps its digest.
     """
     declared = {spec.name for spec in specs}
     candidates = [*specs]
@@ -207,7 +242,7 @@ def find_kept_digests(specs: Sequence[Workload], state: State) -> dict[str, str]
             digest_by_image[image] = digest
     kept = {}
     for spec in specs:
-        is_follower = has_implied_upgrades(spec) and not _pins_image(state, spec)
+        is_follower = keeps_digest_for_data(state, spec) and not _pins_image(state, spec)
         if spec.image in digest_by_image and _keeps_digest(spec) and not is_follower:
             image, digest = workload_image_and_digest(state, spec.name)
             kept[spec.name] = digest if image == spec.image else digest_by_image[spec.image]
@@ -215,7 +250,7 @@ def find_kept_digests(specs: Sequence[Workload], state: State) -> dict[str, str]
 
 
 def _pins_image(state: State, spec: Workload) -> bool:
-    if has_implied_upgrades(spec):
+    if keeps_digest_for_data(state, spec):
         return not find_revisions_that_followed_tag(state, spec)
     return isinstance(spec, ServiceSpec) and spec.upgrade is not None
 
@@ -352,7 +387,7 @@ def find_pinned_revisions(state: State) -> dict[str, set[int]]:
     """
     numbers: dict[str, set[int]] = {}
     for name in state.services:
-        if (spec := state.live_spec(name)) and has_implied_upgrades(spec):
+        if (spec := state.live_spec(name)) and keeps_digest_for_data(state, spec):
             numbers[name] = {item.number for item in find_revisions_that_followed_tag(state, spec)}
     for _, record in _iter_kept_upgrades(state):
         for name, revision in record.revisions if record.backups else ():

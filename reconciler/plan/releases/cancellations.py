@@ -24,7 +24,7 @@ from reconciler.plan.releases.history import (
 from reconciler.plan.releases.same_code import as_before_rebuild
 from reconciler.plan.releases.versions import ChangeSet, get_version, list_changes
 from reconciler.plan.stored_reasons import USER_CANCEL_REASON, is_cancelled_by_user
-from reconciler.plan.worker_order import select_waiting_workers
+from reconciler.plan.worker_order import select_waiting_services
 
 
 def make_user_cancellation(state: State, deploy: Deploy, by: str) -> DeployFailure:
@@ -37,7 +37,7 @@ def make_user_cancellation(state: State, deploy: Deploy, by: str) -> DeployFailu
         alloc.service for alloc in state.allocs_of_deploy(deploy.id) if alloc.status != "healthy"
     }
     # A worker that starts last is not the reason why a routed service is still unhealthy.
-    for worker, routed in select_waiting_workers(state, deploy, state.time_ms).items():
+    for worker, routed in select_waiting_services(state, deploy, state.time_ms).items():
         if not services.isdisjoint(routed):
             services.discard(worker)
     awaited = sorted(tasks or services) if deploy.pulls_done else []

@@ -11,11 +11,13 @@ from collections.abc import Iterator
 import msgspec
 
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Deploy, Revision, ServiceChange, Source, persistent_volumes
+from reconciler.fsm.state_records import Deploy, Revision, ServiceChange, Source
 from reconciler.language.spec import ServiceSpec
+from reconciler.plan.data.changeable_data import find_changeable_data
+from reconciler.plan.data.third_party_services import may_migrate_data
 from reconciler.plan.data.upgraded_data_advice import advise_on_kept_image, is_older_image
 from reconciler.plan.releases.history import list_deploys_of_source
-from reconciler.plan.releases.roll_forwards import is_roll_forward, may_migrate_data
+from reconciler.plan.releases.roll_forwards import is_roll_forward
 from reconciler.plan.releases.same_code import as_before_rebuild
 from reconciler.plan.releases.versions import WorkloadVersion, get_version
 
@@ -57,7 +59,7 @@ def find_kept_image(state: State, deploy: Deploy) -> KeptImage | None:
     """Return the image that a deploy has kept, until the old image or its data is back."""
     change = _find_change_that_kept_image(deploy)
     live = state.live_spec(change.service) if change else None
-    if change is None or live is None or not may_migrate_data(live):
+    if change is None or live is None or not may_migrate_data(state, live):
         return None
     service = state.services[live.name]
     old = service.find_revision(change.from_revision) if is_roll_forward(deploy) else change
@@ -94,7 +96,8 @@ def _is_data_restored(state: State, spec: ServiceSpec, since_ms: int) -> bool:
 
     The first of several restores must not let a commit start the old image on half of its data.
     """
-    own = (volume.name for volume in persistent_volumes(spec) if not volume.read_only)
+    data = find_changeable_data(state, spec)
+    own = (volume.name for volume in data.volumes or data.database_volumes)
     names = {*(spec.upgrade_volume_names or own)} & state.volumes.keys()
     restored = {
         name

@@ -74,7 +74,12 @@ def describe_impact_of_failed_deploys(state: State, failed: Sequence[Deploy]) ->
     """Return an alarm's impact for deploys that were rolled back."""
     warnings = list_migration_warnings(failed)
     for worker in sorted({name for deploy in failed for name in deploy.workers_run}):
-        warnings.append(describe_worker_run(worker, [d for d in failed if worker in d.workers_run]))
+        deploys = [deploy for deploy in failed if worker in deploy.workers_run]
+        spec = state.live_spec(worker)
+        if spec and spec.port is not None:
+            warnings.append(f"any changes by {worker} for {_name_deploys(deploys)} remain")
+        else:
+            warnings.append(describe_worker_run(worker, deploys))
     killed = sorted({name for deploy in failed for name in deploy.killed_services})
     warnings = [*map(describe_killed_version, killed), *warnings]
     rollbacks = (state.deploys.get(deploy.reverted_by, deploy) for deploy in failed)

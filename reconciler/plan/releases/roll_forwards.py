@@ -19,6 +19,7 @@ from reconciler.fsm.deploy_ids import deploy_number, is_from_before_restore
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Allocation, Deploy, ServiceChange, persistent_volumes
 from reconciler.language.spec import ServiceSpec
+from reconciler.plan.data.third_party_services import may_migrate_data
 from reconciler.plan.restart_policy import CRASH_LOOP_STARTS, DATA_LOAD_MS, USUAL_DEADLINE_MS
 
 DECISION_MARGIN_MS = 60_000
@@ -78,11 +79,6 @@ def list_roll_forwards(state: State, rollback: Deploy) -> list[Deploy]:
     return [d for d in state.deploys.values() if is_roll_forward(d) and d.key.startswith(prefix)]
 
 
-def may_migrate_data(spec: ServiceSpec | None) -> bool:
-    """Return True if a service has data that another image might be unable to read."""
-    return spec is not None and bool(spec.upgrade or persistent_volumes(spec))
-
-
 def list_rollbacks_that_allow_roll_forwards(state: State) -> tuple[Deploy, ...]:
     """Return the finished rollbacks after which a service may still roll forward."""
     finished = (deploy for deploy in state.deploys.values() if deploy.is_finished)
@@ -131,7 +127,7 @@ def _find_new_version(
         )
     kept = (spec for spec in rollback.kept_specs if spec.name == name)
     spec = state.specs.get(new.spec_hash) or next(kept, None)
-    has_data = may_migrate_data(spec) or may_migrate_data(state.spec_of_revision(live))
+    has_data = may_migrate_data(state, spec) or may_migrate_data(state, state.live_spec(name))
     may_have_migrated = has_data and new.digest != live.digest
     if spec is None or not (may_have_migrated or name == find_service_failed_after_stop(rollback)):
         return None

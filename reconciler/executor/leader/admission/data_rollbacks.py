@@ -66,9 +66,7 @@ def read_data_rollback(request: DataRollbackRequest, state: State) -> DeployInte
                 f"cannot roll back {name} with its data: volume {volume.backup.volume} belongs to "
                 f"{', '.join(volume.services)}, and all data in it would go back, also that of "
                 "other apps",
-                hint=f"to restore it too, run: mill rollback {name} --with-data {options}; to "
-                f"leave it alone, run `mill scale {name}=0`, restore the other volumes with "
-                "`mill volume restore VOLUME --at ID`, and deploy the old image",
+                hint=f"to restore it too, run: mill rollback {name} --with-data {options}",
             )
     source = state.services[name].owner
     is_held = source in state.sources

@@ -20,9 +20,11 @@ from reconciler.plan.backups.policies import (
 )
 from reconciler.plan.backups.problems import format_time
 from reconciler.plan.data.upgrades import (
+    DATABASE_BACKUP_TIMEOUT_S,
     MAX_OPTIONAL_BACKUP_SILENCE_S,
     add_upgrade_record,
     find_service_that_requires_backup,
+    is_backup_for_client,
     list_missing_backups,
     list_unrecorded_upgrades,
 )
@@ -38,8 +40,13 @@ async def back_up_before_upgrades(backups: BackupOperations, ctx: DeployContext)
     fails. An implied upgrade goes on without its backup.
     """
     async with asyncio.TaskGroup() as group:
-        for volume in list_missing_backups(ctx.ledger.state, ctx.current_deploy_record):
-            group.create_task(_back_up(backups, ctx, volume))
+        attempts = {
+            volume: group.create_task(_back_up_within_limit(backups, ctx, volume))
+            for volume in list_missing_backups(ctx.ledger.state, ctx.current_deploy_record)
+        }
+    for volume in list_missing_backups(ctx.ledger.state, ctx.current_deploy_record):
+        if volume in attempts and not attempts[volume].result():
+            await _skip_backup(ctx, volume, "it takes over two minutes")
     state = ctx.ledger.state
     deploy = ctx.current_deploy_record
     now_ms = max(state.time_ms, ctx.ledger.clock.wall_ms())
@@ -71,6 +78,20 @@ async def announce(ctx: DeployContext, message: str, *, keep: bool = False) -> N
     events = ctx.ledger.state.deploy_events.get(ctx.deploy_id, ())
     if all(getattr(event.data, "message", "") != message for event in events):
         await ctx.try_propose_command(c.WarnDeploy(ctx.deploy_id, message, keep))
+
+
+async def _back_up_within_limit(backups: BackupOperations, ctx: DeployContext, volume: str) -> bool:
+    """Return False if the time for another service's database is over. Recording the upgrades then
+    stops its backup.
+    """
+    is_limited = is_backup_for_client(ctx.ledger.state, ctx.deploy_id, volume)
+    try:
+        async with asyncio.timeout(DATABASE_BACKUP_TIMEOUT_S if is_limited else None) as timeout:
+            await _back_up(backups, ctx, volume)
+    except TimeoutError:
+        if not timeout.expired():
+            raise
+    return not timeout.expired()
 
 
 async def _back_up(backups: BackupOperations, ctx: DeployContext, volume: str) -> None:
