@@ -289,6 +289,8 @@ class UpgradeRecord(ImmutableRecord, frozen=True, kw_only=True, since=17):
     undone_by: str = ""
     is_implied: bool = ignorable_by_older_nodes(False)
     """The service has no `upgrade` block."""
+    has_database: bool = ignorable_by_older_nodes(False)
+    """One of the volumes belongs to another service."""
 
 
 class DataRollback(ImmutableRecord, frozen=True, kw_only=True, since=17):

@@ -31,17 +31,18 @@ def list_upgrades_after_commit(
 
     Removing the `upgrade` block releases the backups, unless the service returns to an old image,
     as after the revert of the commit that added the block. Those of implied upgrades stay until
-    the service is built, or has no volume.
+    the service is built, or has neither a volume nor the dependency whose database they hold.
     """
     if not service.upgrades:
         return ()
     is_downgrade = any(record.old_digest == change.digest for record in service.upgrades)
     spec = state.specs[change.spec_hash]
-    is_implied = service.upgrades[-1].is_implied and spec.build is None and persistent_volumes(spec)
+    *earlier, last = service.upgrades
+    has_data = persistent_volumes(spec) or (last.has_database and spec.depends_on)
+    is_implied = last.is_implied and spec.build is None and has_data
     has_upgrades = spec.upgrade is not None or is_implied
     if deploy.origin.kind in MANIFEST_ORIGINS and not (has_upgrades or is_downgrade):
         return ()
-    *earlier, last = service.upgrades
     if last.new_digest == change.digest and not last.completed_by:
         last = replace(last, completed_by=deploy.id)
     return (*earlier, last)
@@ -91,7 +92,9 @@ def record_backup_of_deploy(state: State, volume: str, job: BackupJob, snapshot:
 def has_lost_its_deploy(state: State, job: BackupJob) -> bool:
     """Return True if the deploy that started a job no longer waits for it."""
     deploy = state.deploys.get(job.deploy)
-    return bool(job.deploy) and (deploy is None or deploy.outcome != "running")
+    if deploy is None:
+        return bool(job.deploy)
+    return deploy.outcome != "running" or (job.kind == "backup" and deploy.has_recorded_upgrades)
 
 
 def iter_task_versions_of_upgrades(state: State) -> Iterator[KeptTaskVersion]:

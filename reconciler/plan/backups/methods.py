@@ -33,10 +33,19 @@ def choose_first_method(state: State, volume: str, job: BackupJob) -> BackupMeth
     backups = state.backups.get(volume, VolumeBackups())
     if backups.last_method in ("", "unpaused") or not can_change_method(state, volume, job):
         return ""
-    has_dumped = any(item.dump and item.is_nightly for item in backups.snapshots)
-    if (has_dumped or backups.last_method == "dump") and _can_dump(state, volume):
+    if needs_implied_dump(state, volume):
         return "dump"
     return "" if backups.skips_long_pause else "long_pause"
+
+
+def needs_implied_dump(state: State, volume: str) -> bool:
+    """Return True if a database without a `backup` block has outgrown the short pause."""
+    backups = state.backups.get(volume, VolumeBackups())
+    policy = find_backup_policy(state, volume)
+    if backups.last_method in ("", "unpaused") or policy is None or policy.volume.backup:
+        return False
+    has_dumped = any(item.dump and item.is_nightly for item in backups.snapshots)
+    return (has_dumped or backups.last_method == "dump") and _can_dump(state, volume)
 
 
 def choose_next_method(state: State, volume: str, job: BackupJob, database: str) -> BackupMethod:

@@ -120,6 +120,8 @@ def list_upgrade_volumes(
         return names
     data = find_changeable_data(state, spec, planned)
     volumes = () if spec.upgrade else data.volumes
+    if state.all_nodes_support_format(DATABASE_BACKUP_FORMAT):
+        volumes += data.database_volumes
     mounts = mounts_by_volume(state) if volumes else {}
     names += tuple(
         volume.name
@@ -294,6 +296,7 @@ def add_upgrade_record(
         skipped=tuple(sorted({*volumes} - {backup.volume for backup in backups})),
         is_data_suspect=bool(kept) and _may_have_migrated_data(state, name, kept[-1]),
         is_implied=spec.upgrade is None,
+        has_database=not {*volumes} <= {volume.name for volume in spec.volumes},
     )
     return (*kept, record)
 

@@ -62,10 +62,11 @@ def plan(
     if intent.origin.kind == "rollback" and intent.data_rollback is None:
         planned = add_rollback_warnings(state, planned, intent.undone)
     planned = announce_changed_digests(deploy, planned)
+    specs = intent.specs
     upgrades = (
-        describe_upgrade(state, diff.spec, diff.digest)
+        describe_upgrade(state, diff.spec, diff.digest, specs)
         for diff in changed
-        if diff.spec and needs_backup(state, intent.origin, diff.spec, diff.digest)
+        if diff.spec and needs_backup(state, intent.origin, diff.spec, diff.digest, specs)
     )
     planned = replace(planned, warnings=(*upgrades, *planned.warnings))
     names = [*(diff.service for diff in planned.diffs), *(diff.task for diff in planned.task_diffs)]

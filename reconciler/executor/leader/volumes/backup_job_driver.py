@@ -399,7 +399,7 @@ class BackupJobDriver(msgspec.Struct, frozen=True):
 
 
 def _describe_abandonment(job: BackupJob) -> str:
-    return f"it was stopped, because deploy {job.deploy} has ended"
+    return f"it was stopped, because deploy {job.deploy} no longer waits for it"
 
 
 def _is_backup_awaited(state: State, volume: str) -> bool:

@@ -60,6 +60,7 @@ from reconciler.plan.backups.store_changes import is_pruning_postponed
 from reconciler.plan.backups.verification import find_backup_to_spare
 from reconciler.plan.data.upgrades import (
     MAX_OPTIONAL_BACKUP_SILENCE_S,
+    is_backup_for_client,
     is_optional_backup,
     list_pinned_backups,
 )
@@ -202,7 +203,7 @@ def _build_backup_request(
     command = config.backup.command if config else ()
     dump = config.backup.dump if config else ""
     has_fallback = can_change_method(state, volume, job)
-    method = job.method if has_fallback else ""
+    method = job.method if has_fallback or job.deploy else ""
     if method == "dump":
         dump = find_implied_dump(state, volume)
     if config and dump and (spec := state.live_spec(config.service)):
@@ -239,6 +240,7 @@ def _build_backup_request(
     is_optional = is_optional_backup(state, volume, job)
     has_schedule = bool(config and config.backup.schedule)
     is_implied = job.is_implied and state.all_nodes_support_format(IMPLIED_BACKUP_FORMAT)
+    is_brief = is_implied and not has_block and method != "long_pause"
     is_nightly = is_implied and bool(job.due_ms) and not has_schedule
     if config is None and not is_nightly:
         place = replace(place, keeps_all=True)  # its retention is unknown
@@ -270,7 +272,7 @@ def _build_backup_request(
         is_implied=is_implied,
         is_nightly=is_nightly,
         has_schedule=has_schedule,
-        has_short_pause=is_implied and not has_block and method != "long_pause",
+        has_short_pause=is_brief or is_backup_for_client(state, job.deploy, volume),
         max_silence_s=MAX_OPTIONAL_BACKUP_SILENCE_S if is_optional else 0,
         spared=find_backup_to_spare(state, volume),
         pause=method != "unpaused" and (config is None or config.backup.pause),

@@ -13,6 +13,7 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.apply_volumes import describe_held_volume
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, DeployFailure, VolumeBackups
+from reconciler.plan.backups.methods import needs_implied_dump
 from reconciler.plan.backups.policies import (
     NO_STORE_MESSAGE,
     find_backup_location,
@@ -123,6 +124,7 @@ async def _back_up(backups: BackupOperations, ctx: DeployContext, volume: str) -
             await _skip_backup(ctx, volume, "its other job makes no progress")
             return
         location, secret = find_backup_location(ledger.state, volume)
+        is_for_client = is_backup_for_client(ledger.state, ctx.deploy_id, volume)
         command = c.BeginBackupJob(
             job=job_id,
             kind="backup",
@@ -131,6 +133,7 @@ async def _back_up(backups: BackupOperations, ctx: DeployContext, volume: str) -
             location=location,
             secret=secret,
             deploy=ctx.deploy_id,
+            method="dump" if is_for_client and needs_implied_dump(ledger.state, volume) else "",
         )
         if await ctx.try_propose_command(command):
             await announce(ctx, f"backing up volume {volume} before the upgrade")
