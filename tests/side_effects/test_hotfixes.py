@@ -122,7 +122,7 @@ def test_hotfix_names_the_commits_that_it_adds_and_their_migration(
         patch.setattr(io, "TextIOWrapper", Terminal)
         patch.setattr("sys.stdin", Terminal(io.BytesIO(b"n\n")))
         outputs.append(world.run("mill deploy", may_fail=True))
-    outputs += [world.run("mill deploy --yes --detach"), world.run("mill deploy --yes-show")]
+    outputs += [world.run("mill deploy --yes --detach"), world.run("mill deploy-show")]
     for output in outputs:
         assert f'adds 1 commit that source prod does not run: {world.waiting[:7]} "Add' in output
         assert "runs the task migrate" in output
