@@ -147,7 +147,8 @@ class PlainSite:
         alloc = next(a.id for a in allocs if a.address == address and not a.ended_ms)
         path = head.split()[1]
         self.requests.append(DirectRequest(self._list_changes(alloc)[-1], path, head))
-        return self.find_page(alloc, path)
+        is_on = self.state.allocations[alloc].node in self.stack.cluster.processes
+        return self.find_page(alloc, path) if is_on else SILENT
 
     async def visit(self) -> None:
         cluster = self.stack.cluster

@@ -41,6 +41,21 @@ def test_broken_home_page_fails_the_deploy_before_any_traffic(
         assert [request.version for request in site.requests].count("v1") <= 3
 
 
+def test_loss_of_an_old_replica_does_not_excuse_a_broken_page(tmp_path: Path) -> None:
+    with running_plain_site(tmp_path, "replicas = 2") as site:
+        cluster = site.stack.cluster
+        lost, other = (alloc.node for alloc in site.state.active_allocs_of_service("web"))
+        site.configure(f'nodes = ["{other}"]')
+        site.configure(f'nodes = ["{other}"]', "worker")
+        site.pages["v2", "/"] = Page(500)
+        commit = site.stack.push("v2", "app")
+        site.wait_until(lambda: site.requests)
+        cluster.wait(58)
+        cluster.power_off(lost)
+        site.wait_until(lambda: site.find_deploy(commit).outcome != "running")
+        assert "GET /" in site.find_deploy(commit).failure.reason
+
+
 def test_commit_that_turns_the_watch_off_deploys_the_failed_version(tmp_path: Path) -> None:
     with running_plain_site(tmp_path, DEADLINE) as site:
         site.pages["v2", "/"] = Page(500)
