@@ -20,6 +20,7 @@ from reconciler.fsm.events import ClusterEventData
 from reconciler.fsm.grant_scope import describe_grants
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import EndedSession, Token
+from reconciler.fsm.token_scopes import get_given_limits
 
 _SHA256_PATTERN = re.compile(r"[0-9a-f]{64}", re.ASCII)
 
@@ -114,7 +115,7 @@ def _validate_new_token(state: State, token: Token) -> None:
             f"the cluster has reached the limit of {MAX_TOKENS} tokens",
             "revoke one with: mill token revoke ID",
         )
-    if token.services and token.role != "deploy":
+    if get_given_limits(token).services and token.role != "deploy":
         raise CommandRejectedError(
             f"a token with role {token.role} cannot be limited to services",
             "use role deploy, or omit the services",
@@ -130,13 +131,14 @@ def _validate_new_token(state: State, token: Token) -> None:
 
 def _describe_scope(token: Token) -> str:
     """Describe a token's role and scope for an event message."""
+    limits = get_given_limits(token)
     match token.role:
         case "join":
             return f"join, for {token.uses} node{'s' * (token.uses != 1)}"
-        case "deploy" if token.grants:
-            return f"deploy, with {describe_grants(token.grants)}"
-        case "deploy" if token.services:
-            return f"deploy, for {', '.join(token.services)}"
+        case "deploy" if limits.grants:
+            return f"deploy, with {describe_grants(limits.grants)}"
+        case "deploy" if limits.services:
+            return f"deploy, for {', '.join(limits.services)}"
         case _:
             return token.role
 

@@ -57,11 +57,6 @@ def limit_token_to_grants(token: Token, grants: Sequence[Grant]) -> Token:
     )
 
 
-def split_token_by_grant(token: Token) -> list[Token]:
-    """Return a token for each grant, or only the token itself if it has no grants."""
-    return [limit_token_to_grants(token, [grant]) for grant in token.grants] or [token]
-
-
 def find_access_rule(settings: UiSettings, name: str) -> AccessRule | None:
     return next((rule for rule in settings.access if rule.grant.rule == name), None)
 

@@ -6,6 +6,7 @@ import shlex
 
 from reconciler.fsm.grant_scope import list_grant_options
 from reconciler.fsm.state_records import Token
+from reconciler.fsm.token_scopes import get_given_limits
 from reconciler.language.value_formatting import format_duration
 
 MINUTE_MS = 60_000
@@ -31,13 +32,14 @@ def format_replacement_command(token: Token) -> str:
 
 
 def _list_limit_options(token: Token) -> list[str]:
-    if token.grants:  # only a sign-on token has several
-        options = list_grant_options(token.grants[0])
-    elif token.project:
-        options = ["--project", token.project]
+    limits = get_given_limits(token)
+    if limits.grants:  # only a sign-on token has several
+        options = list_grant_options(limits.grants[0])
+    elif limits.project:
+        options = ["--project", limits.project]
     else:
-        options = [word for service in token.services for word in ("--service", service)]
-    options += [f"--no-{right}" for right in token.without if right != "exec" or not token.grants]
+        options = [word for service in limits.services for word in ("--service", service)]
+    options += [f"--no-{right}" for right in token.without if right != "exec" or not limits.grants]
     if token.sets_secrets:
         options.append("--set-secrets")
     return options

@@ -410,7 +410,7 @@ async def test_source_calls_depend_on_gates_and_refuse_an_unknown_user(
         ]
         assert granted == list(allowed), (call, gates, hold)
         assert not LocalCaller(backend, None).may_make(call)
-        with pytest.raises(MillError, match="has no service in source prod"):
+        with pytest.raises(MillError, match="source prod, which has no services"):
             check_call_permissions(LocalCaller(backend, None), type(call), call)
         if allowed != users:
             with pytest.raises(MillError, match=r"not one of its approvers|needs an admin"):
@@ -420,7 +420,7 @@ async def test_source_calls_depend_on_gates_and_refuse_an_unknown_user(
     for user, reason in (
         (users["namesake"], "release is from single sign-on"),
         (users["other"], "ci is not one of its approvers"),
-        (None, "has no service in source prod"),
+        (None, "source prod, which has no services"),
     ):
         with pytest.raises(MillError, match=reason):
             check_call_permissions(LocalCaller(backend, user), type(approve), approve)

@@ -113,6 +113,11 @@ def test_only_the_app_of_the_web_ui_reads_the_ledger() -> None:
     assert list_files_matching(r"\.ledger\b", "ui") == {"ui/app.py"}
 
 
+def test_only_token_scopes_reads_the_stored_limits_of_a_token() -> None:
+    readers = list_files_matching(r"(\btoken|\bpart)\.(services|project|grants)\b", ".")
+    assert {file for file in readers if not file.startswith("cli/")} == {"fsm/token_scopes.py"}
+
+
 def test_pure_core_reads_only_the_time_zone_database() -> None:
     modules = (
         "asyncio|importlib|os|pathlib|random|secrets|socket|subprocess|threading|time|zoneinfo"

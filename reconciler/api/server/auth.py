@@ -26,7 +26,7 @@ from reconciler.api.types.tokens import SESSION_HEADER
 from reconciler.errors import Unavailable
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import ROOT_TOKEN_ID, Token, TokenPermission
-from reconciler.fsm.token_scopes import UNLIMITED, advise_on_scopes, has_grants, list_scopes
+from reconciler.fsm.token_scopes import UNLIMITED, advise_on_scopes, has_listed_calls, list_scopes
 
 AccessLevel = Literal["nothing", "read", "bound", "deploy", "admin"]
 """A caller's access level: no token, a token's role, or `bound` for a deploy token limited to some
@@ -224,7 +224,7 @@ def unknown_token_error(state: State, log_error: str) -> UnauthorizedError | Una
 def may_use_route(route: Route, token: Token) -> bool:
     """Return whether the token's role, service limits and excluded rights allow a route."""
     scopes = list_scopes(token)
-    if has_grants(scopes):
+    if has_listed_calls(scopes):
         return any(is_route_open_to_grant(route, scope) for scope in scopes)
     if route.admits_secret_setters and token.sets_secrets:
         return True
@@ -238,17 +238,11 @@ def check_token_may_call_endpoint(endpoint: Endpoint, token: Token) -> None:
     if may_use_route(endpoint, token):
         return
     scopes = list_scopes(token)
-    if has_grants(scopes):
-        raise ForbiddenError(
-            f"no grant of this token may {describe_endpoint_action(endpoint)}",
-            hint=advise_on_scopes(scopes),
-        )
     if endpoint.right is not None and has_permission(required_permission(endpoint), token):
         check_token_has_permission(endpoint.right, token)
     if scopes != UNLIMITED:
         raise ForbiddenError(
-            "a token that is limited to specific services may not "
-            f"{describe_endpoint_action(endpoint)}",
+            f"this token may not {describe_endpoint_action(endpoint)}",
             hint=advise_on_scopes(scopes),
         )
     raise ForbiddenError(
@@ -262,9 +256,8 @@ def check_token_has_permission(right: TokenPermission, token: Token) -> None:
     """Raise a 403 error if the token was created without the given right (`exec` or `secrets`)."""
     if right in token.without:
         action = {"exec": "run commands in containers", "secrets": "read secrets"}[right]
-        if has_grants(scopes := list_scopes(token)):
-            raise ForbiddenError(f"this token may not {action} here", hint=advise_on_scopes(scopes))
-        raise ForbiddenError(
-            f"this token may not {action}",
-            hint=f"use another token; this one was created with --no-{right}",
-        )
+        scopes = list_scopes(token)
+        hint = f"use another token; this one was created with --no-{right}"
+        if not all(scope.can_exec for scope in scopes):
+            hint = advise_on_scopes(scopes)
+        raise ForbiddenError(f"this token may not {action}", hint=hint)

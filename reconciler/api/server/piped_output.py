@@ -13,9 +13,9 @@ from reconciler.api.server.call_permissions import LocalCaller
 from reconciler.api.server.endpoint_definitions import RequestContext
 from reconciler.api.server.error_responses import ForbiddenError
 from reconciler.api.server.scope import check_host_access_allowed, check_services_in_token_scope
-from reconciler.fsm.grant_scope import split_token_by_grant
 from reconciler.fsm.state import AllocOrRun, State
 from reconciler.fsm.state_records import TaskRun
+from reconciler.fsm.token_scopes import split_token
 
 
 def list_runs_with_hidden_output(
@@ -43,7 +43,7 @@ def _can_read_output(ctx: RequestContext, state: State, run: TaskRun) -> bool:
     )
     if spec is None and token.role != "admin":  # a deleted service may have had host access
         return False
-    for part in split_token_by_grant(token):
+    for part in split_token(token):
         caller = LocalCaller(ctx.server_dependencies, part)
         with contextlib.suppress(ForbiddenError):
             check_token_has_permission("exec", part)

@@ -12,13 +12,7 @@ from reconciler.fsm.apply_sources import workloads_owned_by_source
 from reconciler.fsm.project_membership import list_covered_workloads
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Token
-from reconciler.fsm.token_scopes import (
-    UNLIMITED,
-    advise_on_scopes,
-    covers_everything,
-    has_grants,
-    list_scopes,
-)
+from reconciler.fsm.token_scopes import UNLIMITED, advise_on_scopes, covers_everything, list_scopes
 from reconciler.language.container_settings import attribute_granting_host_access
 from reconciler.language.spec import Workload
 from reconciler.plan.releases.commit_deploys import list_removed_services
@@ -40,12 +34,12 @@ class Caller(Protocol):
 
 
 class OutsideGrantsError(ForbiddenError):
-    """No single grant of a token covers the services of a request: 403."""
+    """No single scope of a token covers the services of a request: 403."""
 
     problem_type = "forbidden"
 
     def __init__(self, subject: str, hint: str) -> None:
-        super().__init__(f"no grant of this token covers {subject}", hint=hint)
+        super().__init__(f"this token has no access to {subject}", hint=hint)
         self.subject = subject
 
 
@@ -72,23 +66,15 @@ def _shorten(names: Sequence[str]) -> str:
 def check_services_in_token_scope(ctx: Caller, services: Iterable[str]) -> None:
     """Raise a 403 error, naming the services, unless one of the token's scopes covers them all."""
     names = set(services)
-    outside = _list_uncovered(ctx, names)
-    if not outside:
-        return
-    scopes = list_scopes(ctx.token)
-    hint = advise_on_scopes(scopes)
-    if has_grants(scopes):
-        together = " together" if len(names) > 1 else ""
-        raise OutsideGrantsError(_shorten(sorted(names)) + together, hint)
-    raise ForbiddenError(f"this token has no access to {_shorten(outside)}", hint=hint)
+    if outside := _list_uncovered(ctx, names):
+        raise OutsideGrantsError(_shorten(outside), advise_on_scopes(list_scopes(ctx.token)))
 
 
 def reject_service_scoped_token(ctx: Caller, action: str) -> None:
     """Raise a 403 error if the token is limited, because `action` affects other services too."""
     scopes = list_scopes(ctx.token)
     if scopes != UNLIMITED:
-        subject = "no grant may" if has_grants(scopes) else "this token may not"
-        raise ForbiddenError(f"{subject} {action}", hint=advise_on_scopes(scopes))
+        raise ForbiddenError(f"this token may not {action}", hint=advise_on_scopes(scopes))
 
 
 def check_host_access_allowed(ctx: Caller, spec: Workload | None, name: str) -> None:
@@ -149,24 +135,14 @@ def check_source_in_token_scope(ctx: Caller, name: str) -> None:
     if names and not outside:
         return
     hint = advise_on_scopes(scopes)
-    if has_grants(scopes):
-        detail = " with all its services" if names else ", which has no services"
-        error = OutsideGrantsError(f"source {name[:64]}{detail}", hint)
-        if names or name not in state.sources:
-            raise error
-        raise ForbiddenError(
-            error.what,
-            hint="a grant covers a source through its services, so ask an admin to deploy or "
-            "approve its first release",
-        )
-    if not names:
-        raise ForbiddenError(
-            f"this token is limited to specific services, and has no service in source {name[:64]}",
-            hint=hint,
-        )
+    if names:
+        raise OutsideGrantsError(f"source {name}, which can affect {_shorten(outside)}", hint)
+    if name not in state.sources:
+        raise OutsideGrantsError(f"source {name[:64]}", hint)
     raise ForbiddenError(
-        f"this token may not change source {name}, because that can affect {_shorten(outside)}",
-        hint=hint,
+        f"this token has no access to source {name}, which has no services",
+        hint="a limited token covers a source through its services, so ask an admin to deploy or "
+        "approve its first release",
     )
 
 

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from reconciler.fsm.apply_deploys import list_earlier_undone_deploys
 from reconciler.fsm.commands import StoreSpec
+from reconciler.fsm.resource_uses import iter_resource_uses, iter_workload_uses
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, Revision, ServiceChange
 from reconciler.language.spec import (
@@ -93,7 +94,7 @@ def keep_access_rules(
         f"{name} keeps running, because a route's forward_auth needs it"
         for name in sorted(kept_services)
     ]
-    logins = list_login_secrets(state, live.values())
+    logins = list_login_secrets(state)
     logins &= list_login_secrets(state, (others | specs).values())
     return KeptAccessRules(changed, (*sorted(kept_services),), frozenset(logins), (*warnings,))
 
@@ -168,12 +169,11 @@ def describe_kept_logins(names: Iterable[str]) -> list[str]:
     return [f"secret {name} keeps its current logins" for name in sorted(names)]
 
 
-def list_login_secrets(state: State, specs: Iterable[ServiceSpec]) -> set[str]:
-    """Return the secrets with the passwords of these services, of environments and of previews."""
-    names = {name for spec in specs for name in spec.basic_auth_secret_names}
-    names.update(source.auth for source in state.sources.values())
-    names.update(previews.auth for previews in state.previews.values())
-    return names
+def list_login_secrets(state: State, specs: Iterable[ServiceSpec] | None = None) -> set[str]:
+    """Return the secrets that protect routes, now or once `specs` are all the services."""
+    uses = [use for use in iter_resource_uses(state) if specs is None or use.spec is None]
+    uses += [use for spec in specs or () for use in iter_workload_uses(state, spec, "")]
+    return {use.resource.name for use in uses if use.resource.use == "logins"}
 
 
 def _combine_specs(

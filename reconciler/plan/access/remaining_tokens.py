@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from reconciler.fsm.project_membership import list_project_workloads
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Token
+from reconciler.fsm.token_scopes import list_scopes
 from reconciler.plan.access.user_access import (
     has_expired,
     list_created_tokens,
@@ -59,11 +60,12 @@ def describe_project_tokens(state: State, projects: Iterable[str], now_ms: int) 
     for project in sorted(projects):
         workloads = list_project_workloads(state, project)
         for token in state.tokens.values():
-            is_for_project = token.project == project or not workloads.isdisjoint(token.services)
-            is_for_project |= any(
-                project in grant.projects for grant in token.grants if not grant.rule
+            is_for_project = any(
+                project in (scope.projects or ()) or not workloads.isdisjoint(scope.services or ())
+                for scope in list_scopes(token)
             )
-            if is_for_project and not has_expired(token, now_ms):
+            # A session ends with its rule, which has its own line.
+            if is_for_project and not token.issuer and not has_expired(token, now_ms):
                 owner = f" of {token.name}" if token.name else ""
                 lines.append(
                     f"the {token.role} token {token.id}{owner} for project {project} is still "

@@ -193,7 +193,7 @@ def _changes_held_secret(state: State, hold: SourceDeployHold, plan: DeployPlan)
     release = find_release_history(state, hold.source).releases.get(hold.release)
     if not changes or release is None:
         return bool(changes)
-    logins = list_login_secrets(state, filter(None, map(state.live_spec, state.services)))
+    logins = list_login_secrets(state)
     restored = {pin.name: pin.version for pin in release.secrets}
     return any(
         change.name not in logins or restored.get(change.name) == change.previous_version

@@ -9,13 +9,14 @@ from reconciler.api.server import responses
 from reconciler.api.types.tokens import AccessRuleRow, GrantRow, TokenRow
 from reconciler.fsm.grant_scope import describe_grants
 from reconciler.fsm.state_records import AccessRule, Grant, Token
+from reconciler.fsm.token_scopes import get_given_limits
 
 
 def build_token_row(token: Token) -> TokenRow:
     return TokenRow(
         id=token.id,
         role=token.role,
-        services=token.services,
+        services=get_given_limits(token).services,
         created_at=responses.format_optional_timestamp(token.at_ms),
         uses=token.uses,
         used=len(token.joined),
@@ -24,7 +25,7 @@ def build_token_row(token: Token) -> TokenRow:
         last_used=responses.format_optional_timestamp(token.used_ms),
         without=token.without or UNSET,
         set_secrets=token.sets_secrets or UNSET,
-        project=token.project or UNSET,
+        project=get_given_limits(token).project or UNSET,
         issuer=token.issuer or UNSET,
         created_by=token.creator_name or UNSET,
         grants=build_grant_rows(token),
@@ -32,7 +33,7 @@ def build_token_row(token: Token) -> TokenRow:
 
 
 def build_grant_rows(token: Token) -> tuple[GrantRow, ...] | UnsetType:
-    return tuple(map(_build_grant_row, token.grants)) or UNSET
+    return tuple(map(_build_grant_row, get_given_limits(token).grants)) or UNSET
 
 
 def build_access_rule_row(rule: AccessRule) -> AccessRuleRow:

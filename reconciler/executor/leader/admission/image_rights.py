@@ -29,7 +29,7 @@ from reconciler.fsm.project_membership import (
 from reconciler.fsm.source_patterns import SourcePatterns
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import ROOT_TOKEN_ID, DeployTrigger, Source
-from reconciler.fsm.token_scopes import covers_everything, has_grants, list_scopes
+from reconciler.fsm.token_scopes import covers_everything, list_scopes
 from reconciler.language.build_block import BUILT_IMAGE_REPOSITORY
 from reconciler.language.spec import Workload
 from reconciler.oci.image import ImageRef
@@ -176,7 +176,7 @@ def find_rights_of_build(state: State, origin: DeployTrigger, spec: Workload) ->
     scopes = list_scopes(state.tokens.get(origin.token))
     if origin.token == ROOT_TOKEN_ID or covers_everything(scopes):
         return None
-    if has_grants(scopes):  # only the stage that is built, and not the token's others
+    if any(scope.separates_stages for scope in scopes):  # only the stage that is built
         stage = find_stage(spec)
         names = list_stage_workloads(state, stage)
         names.update(list_free_project_names(state, {stage.project}))

@@ -47,7 +47,7 @@ async def start_deploy(ctx: RequestContext, call: calls.StartDeploy) -> Response
     await cancel_on_disconnect(
         ctx.request, ctx.server_dependencies.deploys.warm_manifest_parse_cache(request)
     )
-    if request.prune and any(scope.kind == "services" for scope in request.scopes):
+    if request.prune and any(scope.services is not None for scope in request.scopes):
         reject_service_scoped_token(ctx, "prune")
     wait = call.wait
     return await start_and_respond(
