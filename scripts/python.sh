@@ -30,4 +30,6 @@ fi
   || fail "pip could not install py-rattler"
 rm -rf "$directory.partial"
 "$work/venv/bin/python" scripts/conda_forge.py python "$directory.partial" --prefix "$directory"
+# Its own bytecode is for other file times. Without this, a user who cannot write here would compile at every start.
+"$directory.partial/bin/python3" -I -m compileall -q -j0 -x /test/ "$directory.partial"/lib/python3.??
 mv -T "$directory.partial" "$directory"
