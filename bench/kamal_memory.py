@@ -18,6 +18,7 @@ MEMORY = Figure(
     "memory of a whole idle server with one app, without the app's own",
     "MB",
     (Baseline("Kamal"),),
+    limit=270,
     is_headline=True,
     short_name="memory of an idle server, one app",
 )

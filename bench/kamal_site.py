@@ -24,7 +24,7 @@ from typing import NamedTuple
 from bench.ctr_baseline import READY_AFTER_MS
 from bench.figures import skip_benchmark
 from bench.processes import list_children, read_process_tree
-from bench.push_to_response import TINY_DOCKERFILE, SampleApp, create_real_app
+from bench.push_to_response import IDLE_PROCESS_MARKS, TINY_DOCKERFILE, SampleApp, create_real_app
 from bench.single_server import wait_until
 from bench.swarm import remove_cgroups
 from reconciler.buildkitd.compiler import ensure_compiled
@@ -230,10 +230,10 @@ class Site(NamedTuple):
         return self.cluster.lab.machine(LAPTOP).command([*env, *words])
 
     def make_node_idle(self) -> None:
-        """End the node's BuildKit and manifest parsers, as it does after three idle minutes."""
+        """End the node's BuildKit, parsers and git readers, as three idle minutes do."""
         for pid in read_process_tree(self.mill_server_pid):
             line = read_command_line(pid)
-            if line.startswith("/build/buildkitd ") or ".manifest_parser_pool " in line:
+            if any(mark in line for mark in IDLE_PROCESS_MARKS):
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
         sandbox = self.cluster.data_dir(MILL) / "builds/sandbox"

@@ -39,6 +39,8 @@ from tests.images.busybox import find_busybox
 from tests.images.compile import compile_server
 from tests.images.registry import local_registry
 
+IDLE_PROCESS_MARKS = ("/build/buildkitd --", ".manifest_parser_pool ", ".reader_fork_server ")
+"""Parts of the command lines of the processes that an idle node with hosted repositories ends."""
 SETTLE_S = 1.0
 CONCURRENT_PUSHES = 10
 POLL_INTERVAL_S = 0.01
@@ -305,11 +307,11 @@ class PushDeployedApp(NamedTuple):
 
 
 async def make_node_idle(cluster: EndToEndCluster) -> None:
-    """Kill the node's BuildKit and manifest parsers, which it would do after three idle minutes."""
+    """Kill the node's BuildKit, parsers and git readers, as three idle minutes do."""
     for pid in read_process_tree(cluster.pid("node-1")):
         with contextlib.suppress(OSError):  # it has just exited
-            argv = Path(f"/proc/{pid}/cmdline").read_bytes()
-            if argv.startswith(b"/build/buildkitd\0") or b".manifest_parser_pool\0" in argv:
+            argv = Path(f"/proc/{pid}/cmdline").read_bytes().replace(b"\0", b" ")
+            if any(mark.encode() in argv for mark in IDLE_PROCESS_MARKS):
                 os.kill(pid, signal.SIGKILL)
     async with asyncio.timeout(60):
         while any(cluster.dev.data_dir.glob("*/builds/sandbox")):

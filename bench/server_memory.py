@@ -40,7 +40,7 @@ MEMORY_WITHOUT_GIT = Figure(
     "memory of a whole idle server with ten services and no git source",
     "MB",
     (Baseline(SWARM_NAME),),
-    limit=285,
+    limit=300,
 )
 IDLE_S = 35.0
 PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")

@@ -16,7 +16,12 @@ from reconciler.executor.storage.hosted_git_repositories import (
     HostedRepositories,
 )
 from reconciler.fsm.apply_sources import is_preview
-from reconciler.fsm.state_records import DeployTrigger, RefUpdate, resolve_branch_ref
+from reconciler.fsm.state_records import (
+    DeployTrigger,
+    HostedRepository,
+    RefUpdate,
+    resolve_branch_ref,
+)
 from reconciler.language.source_text_and_errors import InvalidManifestError, format_problems
 
 IMAGE_UPDATE_ACTOR = "mill"
@@ -35,6 +40,9 @@ class HostedRepositoryAccess(msgspec.Struct, frozen=True):
         return its path.
         """
         return await self.repositories.ensure_up_to_date(name)
+
+    def get_record(self, name: str) -> HostedRepository:
+        return self.repositories.get_record(name)
 
     async def repair(self, name: str) -> bool:
         """Replace the local copy if it is damaged. Return True if it was."""

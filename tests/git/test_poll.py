@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 import signal
 import socket
@@ -33,25 +32,7 @@ from tests.git.git_fixtures import (
     poll_for_commit,
     poll_url,
 )
-
-
-def _read_proc_file(path: str) -> bytes:
-    """Read a /proc file, or return b"" if its thread or process has just exited."""
-    with contextlib.suppress(OSError):
-        return Path(path).read_bytes()
-    return b""
-
-
-def child_pids(process: int | str, cmdline_part: bytes = b"\0") -> set[int]:
-    """Return the pids of a process's live children whose command line contains `cmdline_part`."""
-    with contextlib.suppress(OSError):
-        return {
-            int(pid)
-            for task in os.listdir(f"/proc/{process}/task")
-            for pid in _read_proc_file(f"/proc/{process}/task/{task}/children").split()
-            if cmdline_part in _read_proc_file(f"/proc/{int(pid)}/cmdline")
-        }
-    return set()
+from tests.git.reader_processes import child_pids
 
 
 def reader_pids() -> set[int]:

@@ -27,11 +27,15 @@ from reconciler.fsm.state_records import (
     SourceDeployHold,
 )
 from reconciler.git.reader.reader_fork_server import GitForkServer
+from reconciler.git.reader.reader_messages import BranchOrPathMissing, BranchUnchanged
+from reconciler.git.reader.repository_poller import RepositoryPoller
 from reconciler.git.repository_url import parse_location
 from reconciler.git.sources.preview_decisions import make_commit_preview_command
+from reconciler.node.hosted_git_access import HostedRepositoryAccess
 from tests.api.cluster import TOKENS
 from tests.git.git_fixtures import GitWorkTree
 from tests.git.push_cluster import MILL, PushCluster, UserClone, init_clone
+from tests.git.reader_processes import child_pids
 from tests.git.small_cluster import live_service_images
 
 pytestmark = pytest.mark.slow
@@ -68,6 +72,43 @@ async def test_push_deploys_and_is_replicated_to_two_nodes(
     code, output = await app.git("clone", "-q", cluster.url("app", other), str(tmp_path / "copy"))
     assert code == 0, output
     assert (tmp_path / "copy" / "web.mill").read_text() == "ok\n"
+
+
+async def test_polls_keep_no_reader_running_and_still_see_each_push(
+    cluster: PushCluster, app: UserClone
+) -> None:
+    await cluster.add_hosted_source("app")
+    location = parse_location("mill://app")
+    hosted = HostedRepositoryAccess(cluster.hosts["node-1"].repositories)
+    others = child_pids("self", b"reader_fork_server")
+    fork_server = GitForkServer(idle_s=0.01)
+
+    async def poll() -> list[object]:
+        return [
+            await poller.poll(location, "main", "/", commit),
+            await poller.poll(location, "gone", "/", ""),
+            (await poller.list_refs(location, ["refs/heads/"])).commits,
+            (await poller.find_highest_tag(location, "v*")).commits,
+        ]
+
+    async with RepositoryPoller(hosted=hosted, fork_server=fork_server) as poller:
+        for tag in ("v1", "v2"):
+            commit = await app.commit(web=tag)
+            await app.git("tag", "-am", tag, tag)
+            await app.git("push", cluster.url("app"), "main", tag)
+            expected = [
+                BranchUnchanged(commit),
+                BranchOrPathMissing("the repository has no branch gone; it has main"),
+                {"refs/heads/main": commit},
+                {f"refs/tags/{tag}": commit},
+            ]
+            assert await poll() == expected
+            async with asyncio.timeout(60):
+                while child_pids("self", b"reader_fork_server") - others:
+                    await asyncio.sleep(0.01)
+            assert await poll() == expected
+            assert child_pids("self", b"reader_fork_server") <= others
+    await fork_server.close()
 
 
 async def test_push_with_invalid_manifest_is_rejected_with_position(

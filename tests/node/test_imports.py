@@ -4,12 +4,15 @@ it runs.
 
 from __future__ import annotations
 
+import ast
 import json
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+
+import reconciler
 
 UNNEEDED_MODULES = {
     "rich",
@@ -51,6 +54,39 @@ def test_node_does_not_import_unneeded_modules() -> None:
     assert not loaded & UNNEEDED_MODULES
 
 
+AGENT_IMPORTS_SCRIPT = """
+import sys
+from reconciler.cli.program import main
+sys.argv = ["mill", "agent", "--data", "/nowhere"]
+try:
+    main()
+finally:
+    import reconciler.machine.agent_main
+    print(*(module.__file__ for name, module in sys.modules.items() if "reconciler" in name))
+"""
+
+
+def has_lazy_import(path: Path) -> bool:
+    source = path.read_text()
+    if "lazy" not in source:
+        return False
+    nodes = ast.walk(ast.parse(source))
+    return "__lazy_modules__" in source or any(getattr(node, "is_lazy", False) for node in nodes)
+
+
+@pytest.mark.slow
+def test_only_cli_modules_that_the_agent_does_not_load_have_lazy_imports() -> None:
+    """After an upgrade, a lazy import would load the new version's file into the old process."""
+    result = subprocess.run(
+        [sys.executable, "-c", AGENT_IMPORTS_SCRIPT], check=False, capture_output=True, text=True
+    )
+    loaded = set(map(Path, result.stdout.split()))
+    package = Path(reconciler.__file__).parent
+    assert package / "cli/commands/node_setup.py" in loaded, result.stderr
+    allowed = set(package.glob("cli/**/*.py")) - loaded
+    assert [path for path in set(package.rglob("*.py")) - allowed if has_lazy_import(path)] == []
+
+
 READER_IMPORTS_SCRIPT = """
 import sys
 from reconciler.git.reader import reader_fork_server as server
@@ -61,7 +97,7 @@ print(*sorted(sys.modules))
 
 
 def test_git_readers_do_not_import_unneeded_modules():
-    """Two of them stay in the memory of every leader that has a source."""
+    """Two of them stay in the memory of every leader that has a source at a forge."""
     output = subprocess.check_output([sys.executable, "-c", READER_IMPORTS_SCRIPT], text=True)
     assert "dulwich" in output.split()
     assert not set(output.split()) & {"httpx", "rich", "click", "pygments", "cryptography"}

@@ -40,8 +40,10 @@ from reconciler.net.external_http import OUTBOUND_ENV_VARIABLES
 from reconciler.util.disposable_processes import start_disposable_process
 from reconciler.util.optional_imports import TERMINAL_LIBRARIES, hide_modules
 
-IDLE_TIMEOUT_S = 600.0
-"""How long the fork server keeps running without any child."""
+IDLE_TIMEOUT_S = 30.0
+"""How long the fork server keeps running without any child. It holds 20 MB, and a new one starts
+in 0.2 s, while a push arrives.
+"""
 REAP_INTERVAL_S = 1.0
 """A killed child has usually exited by then. One that hangs in the kernel (on a dead network disk)
 is checked again.
@@ -90,7 +92,8 @@ class GitForkServer:
     on demand.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, idle_s: float = IDLE_TIMEOUT_S) -> None:
+        self._idle_s = idle_s
         self._server_process: asyncio.subprocess.Process | None = None
         self._control_socket: socket.socket | None = None
         self._start_lock = asyncio.Lock()
@@ -130,10 +133,13 @@ class GitForkServer:
         if self._control_socket is not None:
             with contextlib.suppress(OSError):
                 self._control_socket.send(msgspec.msgpack.encode(_ControlMessage(reader.child_id)))
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
+        self._idle_timer = asyncio.get_running_loop().call_later(self._idle_s, self._stop_if_idle)
+
+    def _stop_if_idle(self) -> None:
         if not self._live_child_ids:
-            self._idle_timer = asyncio.get_running_loop().call_later(
-                IDLE_TIMEOUT_S, self._close_control_socket
-            )
+            self._close_control_socket()
 
     async def close(self) -> None:
         """Stop the fork server and all its children."""

@@ -417,6 +417,7 @@ class ParserProcess:
         await self.stop()
         child = self._child = await start_disposable_process(
             sys.executable,
+            "-Xlazy_imports=all",  # it needs neither asyncio nor most of python-hcl2
             "-m",
             "reconciler.executor.leader.admission.manifest_parser_pool",
             str(self._memory_bytes),
