@@ -20,10 +20,7 @@ from tests.support.fake_forge import FakeForge, running_forge
 from tests.support.requirements import find_skip_reason, skip_if_program_is_missing
 from tests.support.shared_clusters import run_shared_cluster_tests_last
 
-# Import hypothesis early. Otherwise its pytest plugin imports it at the very end, where Debian's
-# Python 3.11.2 was seen to fail parsing it ("AST constructor recursion depth mismatch").
-
-# Import tracemalloc early too. Otherwise pytest imports it when the first finalizer warns, and a
+# Import tracemalloc early. Otherwise pytest imports it when the first finalizer warns, and a
 # second finalizer that runs during that import fails whichever test is running.
 
 # Use the same examples in every run and no deadline, so that failures are reproducible and never
@@ -74,22 +71,6 @@ def pytest_runtest_setup(item: pytest.Item) -> Generator[None]:
 def pytest_runtest_call() -> Generator[None]:
     with skip_if_program_is_missing():
         return (yield)
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Pause garbage collection while pytest parses the source files of a failure.
-
-    A finalizer may print a traceback, which also parses. Python 3.11's parser is not reentrant, so
-    one failed test would abort the whole run.
-    """
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        return (yield)
-    finally:
-        if was_enabled:
-            gc.enable()
 
 
 @pytest.fixture(scope="session")

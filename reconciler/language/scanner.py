@@ -33,10 +33,9 @@ REFERENCE_PATTERN = rf"\$\{{(?:[^{{}}\"\n$]|\$(?!\{{)|{INNER_REFERENCE_PATTERN})
 separately.
 """
 
-# Only one alternative can match at each position, so an unclosed string is detected without
-# backtracking. (A possessive `*+` would also work, but it is broken in Debian 12's Python 3.11.2.)
+# The repetition is possessive, so an unclosed string is detected without backtracking.
 _STRING_BODY_PATTERN = (
-    r'(?:[^"\\\n$%]|\\[^\n]|\$\$\{|%%\{|' + REFERENCE_PATTERN + r"|\$(?!\$?\{)|%(?!%?\{))*"
+    r'(?:[^"\\\n$%]|\\[^\n]|\$\$\{|%%\{|' + REFERENCE_PATTERN + r"|\$(?!\$?\{)|%(?!%?\{))*+"
 )
 _TOKEN_RE = re.compile(
     r"""

@@ -1,8 +1,8 @@
 """Network namespaces, wrappers for iproute2, and the names and addresses of a node's network.
 
 Namespaces are mounted in `/run/netns`, as iproute2 does, so `ip -n NAME` and `ip netns` work on
-them. Python 3.11 has neither `os.setns` nor `os.unshare`, so ctypes makes those calls. A namespace
-is a property of the thread, so they run in a short-lived thread, or the thread returns immediately.
+them. A namespace is a property of the thread, so a short-lived thread enters it, or the thread
+returns immediately.
 """
 
 from __future__ import annotations
@@ -29,7 +29,6 @@ from reconciler.net.addresses import ClusterAddressPlan
 
 NETNS_DIR = Path("/run/netns")
 
-_CLONE_NEWNET = 0x40000000
 _MS_BIND = 4096
 _MS_REC = 16384
 _MS_SHARED = 1 << 20
@@ -143,14 +142,16 @@ def create_sockets_in_namespace(
     path = Path(netns_path)
     origin = os.open("/proc/thread-self/ns/net", os.O_RDONLY | os.O_CLOEXEC)
     try:
-        if _libc.setns(origin, _CLONE_NEWNET):  # the thread would have no permission to return
+        try:
+            os.setns(origin, os.CLONE_NEWNET)
+        except OSError:  # the thread would have no permission to return
             return run_in_namespace(path, create)
         try:
             _enter_namespace(path)
             return create()
         finally:
-            if _libc.setns(origin, _CLONE_NEWNET):
-                raise _error_from_errno("cannot leave the network namespace", path)
+            with _explain_failure("cannot leave the network namespace", path):
+                os.setns(origin, os.CLONE_NEWNET)
     finally:
         os.close(origin)
 
@@ -205,8 +206,8 @@ def _lock_netns_dir() -> Iterator[None]:
 
 
 def _mount_new_namespace(path: Path) -> None:
-    if _libc.unshare(_CLONE_NEWNET):
-        raise _error_from_errno("cannot create a network namespace", path)
+    with _explain_failure("cannot create a network namespace", path):
+        os.unshare(os.CLONE_NEWNET)
     _mount("/proc/thread-self/ns/net", path, _MS_BIND)
 
 
@@ -216,21 +217,25 @@ def _mount(source: str, target: Path, flags: int) -> None:
 
 
 def _enter_namespace(path: Path) -> None:
-    try:
+    with _explain_failure("cannot open the network namespace", path):
         namespace = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    except OSError as error:
-        raise NetworkSetupError(
-            f"cannot open the network namespace: {error.strerror}", at=str(path)
-        ) from error
     try:
-        if _libc.setns(namespace, _CLONE_NEWNET):
-            raise _error_from_errno("cannot enter the network namespace", path)
+        with _explain_failure("cannot enter the network namespace", path):
+            os.setns(namespace, os.CLONE_NEWNET)
     finally:
         os.close(namespace)
 
 
-def _error_from_errno(failure: str, path: Path) -> NetworkSetupError:
-    code = ctypes.get_errno()
+@contextlib.contextmanager
+def _explain_failure(failure: str, path: Path) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise _error_from_errno(failure, path, error.errno) from error
+
+
+def _error_from_errno(failure: str, path: Path, code: int | None = None) -> NetworkSetupError:
+    code = code or ctypes.get_errno()
     hint = "run as root with CAP_SYS_ADMIN" if code in (errno.EPERM, errno.EACCES) else ""
     return NetworkSetupError(f"{failure}: {os.strerror(code)}", at=str(path), hint=hint)
 

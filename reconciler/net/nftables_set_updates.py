@@ -5,6 +5,7 @@ from __future__ import annotations
 import socket
 import struct
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import batched
 
 from reconciler.net import netlink
 from reconciler.net.netlink import pack_attribute, pack_message, pack_nested
@@ -104,9 +105,9 @@ def _pack_lists(table: str, name: str, elements: list[bytes]) -> Iterator[bytes]
     """Yield the attributes of the messages that list `elements`. Yields none for no elements,
     because deleting an empty list would flush the set.
     """
-    for first in range(0, len(elements), _MAX_ELEMENTS_PER_MESSAGE):
+    for batch in batched(elements, _MAX_ELEMENTS_PER_MESSAGE, strict=False):
         yield (
             pack_attribute(_LIST_TABLE, table)
             + pack_attribute(_LIST_SET, name)
-            + pack_nested(_LIST_ELEMENTS, *elements[first : first + _MAX_ELEMENTS_PER_MESSAGE])
+            + pack_nested(_LIST_ELEMENTS, *batch)
         )

@@ -18,7 +18,6 @@ from contextlib import suppress
 
 from reconciler.util.linux_syscalls import pidfd_open
 
-_CLONE_NEWNET = 0x40000000
 _PIDFD_GETFD = 438  # pidfd_getfd(2), the same number on every architecture; Linux 5.6
 _SIOCGSKNS = 0x894C  # opens a socket's network namespace
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -34,8 +33,7 @@ def create_ipv4_socket_in_netns(netns: str | None, kind: int) -> socket.socket:
     def create() -> socket.socket:
         namespace = os.open(netns, os.O_RDONLY | os.O_CLOEXEC)
         try:
-            if _libc.setns(namespace, _CLONE_NEWNET):
-                raise OSError(ctypes.get_errno(), "cannot enter the network namespace")
+            os.setns(namespace, os.CLONE_NEWNET)
         finally:
             os.close(namespace)
         return socket.socket(socket.AF_INET, kind)

@@ -443,17 +443,7 @@ async def _call_engine(
     future: asyncio.Future[tuple[int, object]] = engine.loop.create_future()
     future.add_done_callback(_mark_exception_retrieved)
     submit(lambda index, result, error: engine.resolve_future(future, (index, result), error))
-    return await _await_with_timeout(timeout_s, future)
-
-
-async def _await_with_timeout[T](timeout_s: float | None, future: asyncio.Future[T]) -> T:
-    """Await `future` with a timeout.
-
-    Avoids `asyncio.wait_for`, which before Python 3.12 drops a cancellation that coincides with the
-    result. A deposed leader's loop would then run forever.
-    """
-    async with asyncio.timeout(timeout_s):
-        return await future
+    return await asyncio.wait_for(future, timeout_s)
 
 
 def _mark_exception_retrieved(future: asyncio.Future[Any]) -> None:

@@ -27,7 +27,7 @@ from reconciler.cli.helptext import iter_all_commands
 from reconciler.cli.main import cli
 from tests.api.cluster import ApiTestCluster, complete_deploy
 from tests.cli.conftest import CliRunner
-from tests.docs.pages import ROOT, parse_python
+from tests.docs.pages import ROOT
 
 pytestmark = pytest.mark.slow
 
@@ -376,7 +376,7 @@ def test_no_argument_is_passed_under_the_name_of_another() -> None:
         (file, node)
         for package in ("cli", "api", "ui", "machine", "dev")
         for file in (ROOT / "reconciler" / package).rglob("*.py")
-        for node in ast.walk(parse_python(file.read_text()))
+        for node in ast.walk(ast.parse(file.read_text()))
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
     ]
     parameters = {node.name: [arg.arg for arg in node.args.args] for _, node in functions}

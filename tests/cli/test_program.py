@@ -18,7 +18,7 @@ from tests.api.cluster import TOKENS, ApiTestCluster, complete_deploy
 from tests.cli.conftest import CliRunner
 
 SLOW_IMPORTS = ("grpc", "hcl2", "dulwich", "httpx", "starlette", "pyroute2", "asyncio", "rich")
-MAX_LOADED_MODULES = 235 if sys.version_info < (3, 14) else 250
+MAX_LOADED_MODULES = 250
 """`import click` by itself brings the count to about 130."""
 
 

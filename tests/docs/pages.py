@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import ast
-import gc
 import re
 from dataclasses import dataclass
 from pathlib import Path
@@ -99,13 +97,3 @@ def read_table(path: str, first: str, second: str, after: str = "") -> list[dict
 
 def _split_cells(line: str) -> list[str]:
     return [cell.strip() for cell in line.strip().strip("|").split("|")]
-
-
-def parse_python(source: str) -> ast.Module:
-    """Parse Python source into a syntax tree."""
-    # A finalizer may print a traceback, which also parses; 3.11's parser is not reentrant.
-    gc.disable()
-    try:
-        return ast.parse(source)
-    finally:
-        gc.enable()

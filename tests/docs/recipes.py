@@ -10,7 +10,7 @@ import ast
 import re
 from collections.abc import Iterator
 
-from tests.docs.pages import ROOT, find_inline_code, parse_python, relative_name
+from tests.docs.pages import ROOT, find_inline_code, relative_name
 from tests.docs.sections import Section, read_sections
 
 SHELLS = ("sh", "bash", "shell", "console")
@@ -56,7 +56,7 @@ def find_followed_addresses(source: str) -> set[str]:
     An address counts only in a test, or in a definition that a test uses, directly or not.
     """
     definitions: dict[str, ast.stmt] = {}
-    for statement in parse_python(source).body:
+    for statement in ast.parse(source).body:
         match statement:
             case ast.FunctionDef(name) | ast.AsyncFunctionDef(name) | ast.ClassDef(name):
                 definitions[name] = statement

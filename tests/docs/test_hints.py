@@ -11,7 +11,7 @@ import pytest
 
 from reconciler.cli.main import cli
 from reconciler.cli.options import global_options
-from tests.docs.pages import ROOT, parse_python
+from tests.docs.pages import ROOT
 
 PROSE_WORDS = frozenset(
     {
@@ -44,7 +44,7 @@ def find_string_literals(source: str) -> Iterator[tuple[int, str]]:
 
     `{}` replaces f-string fields.
     """
-    nodes = list(ast.walk(parse_python(source)))
+    nodes = list(ast.walk(ast.parse(source)))
     docstring_ids = {
         id(node.value)
         for node in nodes

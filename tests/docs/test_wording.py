@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.docs.pages import ROOT, parse_python
+from tests.docs.pages import ROOT
 
 REJECTED_WORDS = {
     "door": "endpoint, server or permission",
@@ -28,7 +28,7 @@ _WORD_RE = re.compile(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])")
 
 def find_violations(source: str) -> Iterator[tuple[int, str, str]]:
     """Yield the line, the rejected name or word, and a suggestion for each violation."""
-    nodes = list(ast.walk(parse_python(source)))
+    nodes = list(ast.walk(ast.parse(source)))
     # Fields are often serialized, so a placeholder is tolerated there.
     fields = {
         statement.target

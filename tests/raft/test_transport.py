@@ -233,7 +233,6 @@ def listening_transport(cluster: ReplicaCluster, name: str) -> Iterator[TlsTrans
             transport.destroy()
 
 
-@pytest.mark.filterwarnings("ignore::ResourceWarning")  # Python 3.11 leaves the socket to the GC
 @pytest.mark.parametrize("sent", [b"", b"x"])
 def test_reset_before_the_handshake_closes_only_that_connection(
     tmp_path: Path, sent: bytes

@@ -68,9 +68,6 @@ class PollTimer:
         """Wait for `wait_s`, or until `wake` is set."""
         self.next_poll_ms = now_ms + round(wait_s * 1000)
         try:
-            # Not asyncio.wait_for: before Python 3.12 it drops a cancellation that coincides with
-            # the wake-up, and a deposed leader would keep polling the source.
-            async with asyncio.timeout(wait_s):
-                await self.wake.wait()
+            await asyncio.wait_for(self.wake.wait(), wait_s)
         except TimeoutError:
             return

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from itertools import batched
 from typing import TYPE_CHECKING
 
 import structlog
@@ -300,8 +301,7 @@ class PreviewController:
         }
         new = sorted(commits - poll_state.commit_times_ms.keys())
         now_ms = self._ledger.clock.wall_ms()
-        for offset in range(0, len(new), MAX_COMMITS_PER_TIME_QUERY):
-            batch = new[offset : offset + MAX_COMMITS_PER_TIME_QUERY]
+        for batch in batched(new, MAX_COMMITS_PER_TIME_QUERY, strict=False):
             result = await self._poller.read_commit_times(location, batch, credentials=credentials)
             if isinstance(result, RepositoryUnreachable):
                 # Treating old branches as new would be worse.

@@ -20,7 +20,7 @@ from reconciler.fsm import commands as c
 from reconciler.language.spec import ServiceSpec, TaskSpec, can_update_without_replacing_containers
 from reconciler.plan.backups.policies import scheduled_backup_policies
 from reconciler.plan.tasks import next_due_time_ms
-from tests.docs.pages import find_inline_code, parse_python, read_page
+from tests.docs.pages import find_inline_code, read_page
 from tests.fsm.machine import make_cluster
 from tests.language.all_attributes import ALL_ATTRIBUTES, BLOCKS, PREREQUISITE_ATTRIBUTES
 from tests.language.manifests import read_texts
@@ -139,7 +139,7 @@ def fields_read_in(place: str) -> frozenset[str]:
     return frozenset(
         node.attr
         for file in files
-        for node in ast.walk(parse_python(file.read_text()))
+        for node in ast.walk(ast.parse(file.read_text()))
         if isinstance(node, ast.Attribute)
     )
 
@@ -149,7 +149,7 @@ def attributes_read_from(value: str, package: str) -> set[str]:
     return {
         node.attr
         for file in (ROOT / package).rglob("*.py")
-        for node in ast.walk(parse_python(file.read_text()))
+        for node in ast.walk(ast.parse(file.read_text()))
         if isinstance(node, ast.Attribute)
         and isinstance(node.value, ast.Name)
         and node.value.id == value

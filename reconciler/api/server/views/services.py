@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from types import MappingProxyType
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -24,7 +23,7 @@ RECENT_STOP_MS = 3_600_000
 
 
 def build_service_rows(
-    state: State, unhealthy_reasons: Mapping[str, str] = MappingProxyType({})
+    state: State, unhealthy_reasons: Mapping[str, str] = frozendict()
 ) -> tuple[ServiceRow, ...]:
     """Return the API description of each service, sorted by name.
 

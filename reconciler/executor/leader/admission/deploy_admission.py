@@ -8,7 +8,6 @@ machine rejects the command.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from types import MappingProxyType
 from typing import Literal
 
 from msgspec.structs import replace
@@ -49,7 +48,7 @@ from reconciler.plan.git_commit_annotations import add_git_commits_to_plan
 from reconciler.plan.plan_json import PlanView
 from reconciler.plan.preview_names import describe_evictions, state_without_previews
 
-NO_BUILT_IMAGES: Mapping[str, str] = MappingProxyType({})
+NO_BUILT_IMAGES: Mapping[str, str] = frozendict()
 
 
 class DeployAdmission(AdmissionDependencies, frozen=True):

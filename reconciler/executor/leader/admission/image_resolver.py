@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Mapping, Sequence
-from types import MappingProxyType
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -56,7 +55,7 @@ ReadImageVolumes = Callable[[str, str, str | None], Awaitable[tuple[str, ...] | 
 VOLUME_LOOKUP_TIMEOUT_S = 5.0
 """The time limit for reading images. A deploy checks the unread ones after its pulls."""
 MAX_CACHED_IMAGES = 1_000
-_NO_DIGESTS: Mapping[str, str] = MappingProxyType({})
+_NO_DIGESTS: Mapping[str, str] = frozendict()
 
 
 class UnresolvedImage(msgspec.Struct, frozen=True):

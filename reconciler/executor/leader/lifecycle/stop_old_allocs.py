@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from itertools import filterfalse, starmap
+from itertools import batched, filterfalse, starmap
 
 import msgspec
 import structlog
@@ -259,8 +259,7 @@ class OldAllocShutdownController(msgspec.Struct):
                 await self._warn_deploy_of_kill(holder, agent)
             with contain("rescue", holder.id):
                 await warn_deploy_of_rescues(self.ledger, self.agents, holder)
-        for first in range(0, len(removed), MAX_CONCURRENT_PROPOSALS):
-            batch = removed[first : first + MAX_CONCURRENT_PROPOSALS]
+        for batch in batched(removed, MAX_CONCURRENT_PROPOSALS, strict=False):
             await asyncio.gather(*starmap(self._record_removal, batch))
 
     def _is_stop_urgent(self, state: State, service: str) -> bool:
