@@ -267,12 +267,11 @@ def test_omitted_service_passes_on_its_port_and_its_mounted_code(
     assert read_generated_manifest(tmp_path / "a").services[0].port == 80
 
 
-def test_block_for_an_unknown_app_is_only_advised_and_lists_its_database() -> None:
+def test_unknown_app_gets_no_block_but_depends_on_its_database() -> None:
     compose = stack("web: {image: a/notes, depends_on: [db], volumes: ['files:/data']}", DATABASE)
-    assert 'upgrade { backup = ["db-rows", "web-files"] }' in import_todos(compose)
     web = import_specs(compose)["web"]
     assert isinstance(web, ServiceSpec)
-    assert web.upgrade is None
+    assert (web.upgrade, web.depends_on) == (None, ("db",))
 
 
 def test_gitea_from_a_private_registry_may_be_the_teams_own() -> None:

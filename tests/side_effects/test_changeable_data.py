@@ -80,6 +80,18 @@ def test_slow_database_delays_the_release_by_at_most_two_minutes(apps: AppWorld)
     assert {request.has_short_pause for request in apps.disks.requests} == {True}
 
 
+def test_automatic_rollback_says_that_the_data_stays_upgraded(apps: AppWorld) -> None:
+    apps.install(DATABASE + app('depends_on = ["db"]') + SEARCH)
+    apps.set_tag("2", "search")
+    apps.bump("2")
+    apps.disks.failing_images.add(apps.list_running()["search"].image.rpartition("/")[2])
+    apps.crash("search")
+    apps.wait_until(lambda: apps.get_tags() == {"db": "15", "wiki": "1", "search": "1"})
+    (revert,) = (deploy for deploy in apps.state.deploys.values() if deploy.reverts)
+    apps.wait_until(lambda: not apps.state.active_deploy)
+    apps.mill(f"{get_hinted_command(' ; '.join(revert.warnings))} --yes")
+
+
 def test_own_upgrade_of_a_database_waits_for_its_whole_backup(apps: AppWorld) -> None:
     apps.install(DATABASE + app())
     apps.disks.job_s = 200

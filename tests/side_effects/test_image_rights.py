@@ -22,8 +22,8 @@ OTHERS = f"""
 service "billing" {{ image = "{PRIVATE}:%s"; registry_auth = "login"; QUICK }}
 service "ledger" {{ build {{ }}; QUICK }}
 service "shop" {{ image = "images.mill/shop:v1"; QUICK }}
-service "cache" {{ image = "registry.test/redis:7"; registry_auth = "login"; QUICK }}
-service "queue" {{ image = "registry.test/redis:6"; QUICK }}
+service "cache" {{ image = "registry.test/memcached:7"; registry_auth = "login"; QUICK }}
+service "queue" {{ image = "registry.test/memcached:6"; QUICK }}
 """
 SITE = 'service "photos-site" { build { context = "site" }; QUICK }\n'
 OLD, LIVE = (make_digest(f"{PRIVATE}:{tag}", 0) for tag in ("v1", "v2"))
@@ -94,7 +94,7 @@ def list_foreign_images(world: World) -> list[str]:
 
 def list_common_images() -> list[str]:
     """Return the images that every kind of caller keeps."""
-    references = ("registry.test/public:1", "registry.test/redis:8", "images.mill/photos:v1")
+    references = ("registry.test/public:1", "registry.test/memcached:8", "images.mill/photos:v1")
     return [
         *(f'image = "{reference}"' for reference in references),
         f'image = "images.mill/photos/tools@{make_digest("photos/tools")}"',

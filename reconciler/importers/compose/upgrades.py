@@ -6,11 +6,7 @@ import re
 from collections.abc import Mapping
 
 from reconciler.importers.compose.mounts import persistent_volumes
-from reconciler.importers.manifest_writer import (
-    ImportedService,
-    ManifestOutputBlock,
-    format_literal,
-)
+from reconciler.importers.manifest_writer import ImportedService, ManifestOutputBlock
 from reconciler.language.known_images import image_base_name
 
 _POOLER_RE = re.compile(r"pgbouncer|pgpool|pgcat|proxysql")
@@ -37,30 +33,11 @@ def add_upgrade_blocks(
         ):
             continue
         if known is None:
-            _advise_upgrade_block(service, _find_databases(service, services, dependencies))
             continue
         upgrade = create_upgrade_block()
         service.block.blocks.append(upgrade)
         if known.role == "app":
             _list_backups(service, upgrade, _find_databases(service, services, dependencies))
-
-
-def _advise_upgrade_block(app: ImportedService, databases: list[ImportedService]) -> None:
-    """Suggest an `upgrade` block for an unknown image that uses a database.
-
-    The block is not added automatically, because the image may be the team's own.
-    """
-    has_volume = any("read_only" not in item.attributes for item in persistent_volumes(app))
-    is_own = app.is_own_image or app.get_yaml_node("build") is not None
-    names = {name for database in databases for name in _list_data_volumes(database)}
-    if not names or _DATABASE_TOOL_RE.search(app.base) or _POOLER_RE.search(app.base):
-        return
-    volumes = format_literal(sorted({*names, *_list_data_volumes(app)}))
-    advice = f"a new image may migrate the data, add:\n  upgrade {{ backup = {volumes} }}"
-    if has_volume and not is_own:
-        app.block.add_todo(f"if {advice}")
-    elif has_volume or not is_own:
-        app.block.add_comment(f"If {advice}")
 
 
 def _find_databases(
