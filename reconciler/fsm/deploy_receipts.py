@@ -182,7 +182,7 @@ def merge_restored_receipts(restored: ReceiptChunks, local: ReceiptChunks) -> Re
     """Return a backup's receipts, followed by the receipts that the cluster had before
     the restore.
     """
-    for receipt in _decode_receipts(local):
+    for receipt in decode_receipts(local):
         restored = _append_to_chain(restored, receipt)
     return restored
 
@@ -202,7 +202,7 @@ def query_receipts(
     was running then, and the manual actions of that time. Raises a not-found error if the deploy
     has no receipt.
     """
-    receipts = _decode_receipts(state.receipts)
+    receipts = decode_receipts(state.receipts)
     matches = list[DeployReceipt]()
     actions = [
         *(action for receipt in receipts for action in receipt.by_hand),
@@ -251,7 +251,7 @@ def query_receipts(
 def revision_history(state: State, name: str) -> list[tuple[DeployReceipt, DeployReceiptChange]]:
     """Return the deploys that changed a service or task since it was created, newest first."""
     history: list[tuple[DeployReceipt, DeployReceiptChange]] = []
-    for receipt in reversed(_decode_receipts(state.receipts)):
+    for receipt in reversed(decode_receipts(state.receipts)):
         part = next((part for part in receipt.changed if part.name == name), None)
         if part is not None and receipt.outcome == "deployed":
             if part.action == "remove":
@@ -271,7 +271,7 @@ def _supersedes_history(receipt: DeployReceipt, part: DeployReceiptChange) -> bo
     )
 
 
-def _decode_receipts(lines: ReceiptChunks) -> list[DeployReceipt]:
+def decode_receipts(lines: ReceiptChunks) -> list[DeployReceipt]:
     return [_receipt_decoder.decode(line) for line in chain.from_iterable(lines)]
 
 

@@ -79,9 +79,12 @@ class User:
     def post(self, path: str) -> httpx.Response:
         return self._send("POST", path, {"authorization": f"Bearer {self._token}"})
 
+    def fetch_page(self, path: str) -> httpx.Response:
+        return self._send("GET", path, {"cookie": self._sign_in()})
+
     def open_page(self, path: str) -> Element:
         """Return the main part of a page of the web UI."""
-        response = self._send("GET", path, {"cookie": self._sign_in()})
+        response = self.fetch_page(path)
         assert response.status_code == 200, f"GET {path} returns {response.status_code}"
         return parse_html(response.text[response.text.index("<main") :])
 

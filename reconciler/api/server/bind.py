@@ -19,6 +19,8 @@ from reconciler.api.server.endpoint_definitions import (
     QueryParam,
     RequestContext,
 )
+from reconciler.api.server.hidden_values import hide_values
+from reconciler.api.server.log_access import LogAccess
 from reconciler.api.server.request_bodies import decode_json, read_manifest_files
 from reconciler.api.server.responses import json_response
 from reconciler.errors import MillError, Unprocessable
@@ -70,7 +72,16 @@ def _build_endpoint(binding: Binding[RequestContext]) -> Endpoint:
 
     async def run(ctx: RequestContext, arguments: object) -> msgspec.Struct | Response:
         token = check_call_permissions(ctx, call, arguments)
-        return await binding.handler(msgspec.structs.replace(ctx, token=token), arguments)
+        try:
+            return await binding.handler(msgspec.structs.replace(ctx, token=token), arguments)
+        except MillError as error:
+            if route.role == "read":  # any other call has checked that it is the token's business
+                error.what, error.hint = hide(ctx, (error.what, error.hint))
+            raise
+
+    def hide[T](ctx: RequestContext, response: T) -> T:
+        source = ctx.request.path_params.get("name", "") if "/sources/" in route.path else ""
+        return hide_values(LogAccess(ctx.local_cluster_state, ctx.token), response, source)
 
     @wraps(binding.handler, assigned=("__module__", "__name__"))
     async def handle(ctx: RequestContext) -> Response:
@@ -94,7 +105,11 @@ def _build_endpoint(binding: Binding[RequestContext]) -> Endpoint:
                 await run(ctx, _CallWithInvalidBody(call(**fields, body=None), error))
                 raise
         result = await run(ctx, call(**fields))
-        return result if isinstance(result, Response) else json_response(result, route.status)
+        return (
+            result
+            if isinstance(result, Response)
+            else json_response(hide(ctx, result), route.status)
+        )
 
     return Endpoint(
         **msgspec.structs.asdict(msgspec.structs.replace(route, served_by=route.server)),

@@ -1,4 +1,4 @@
-"""Decide whose logs, access lines and hosted repositories a token may read. Pure.
+"""Decide whose logs, values, access lines and hosted repositories a token may read. Pure.
 
 A token's grants add up for reading. Logs include the lines that a deploy or a run has recorded.
 """
@@ -7,24 +7,22 @@ from __future__ import annotations
 
 from functools import cached_property
 
-from msgspec.structs import replace
-
 from reconciler.api.server.error_responses import ForbiddenError
-from reconciler.fsm.events import DeployFailedEvent, Event
 from reconciler.fsm.grant_scope import PREVIEWS, Stage, name_environment
 from reconciler.fsm.project_membership import list_covered_workloads
 from reconciler.fsm.resource_uses import iter_running_workloads
 from reconciler.fsm.state import AllocOrRun, State
 from reconciler.fsm.state_records import HOSTED_URL_SCHEME, Deploy, TaskRun, Token
 from reconciler.fsm.token_scopes import advise_on_scopes, covers_everything, list_reading_scopes
+from reconciler.plan.access.private_values import shares_source
 from reconciler.plan.preview_names import iter_owned_specs
 
 
 class LogAccess:
-    """The logs that a token may read in one state. A missing token reads none."""
+    """What a token may read in one state. A missing token reads nothing."""
 
     def __init__(self, state: State, token: Token | None) -> None:
-        self._state = state
+        self.state = state
         self._token_id = token.id if token else None
         self._scopes = list_reading_scopes(token)
         self.reads_everything = covers_everything(self._scopes)
@@ -32,10 +30,29 @@ class LogAccess:
     @cached_property
     def workloads(self) -> set[str]:
         """Return the services and tasks that a limited token covers."""
-        return set().union(*(list_covered_workloads(self._state, item) for item in self._scopes))
+        return set().union(*(list_covered_workloads(self.state, item) for item in self._scopes))
 
     def can_read_workload(self, name: str) -> bool:
         return self.reads_everything or name in self.workloads
+
+    @cached_property
+    def _workloads_by_source(self) -> dict[str, set[str]]:
+        names: dict[str, set[str]] = {}
+        for spec, owner in iter_owned_specs(self.state):
+            names.setdefault(owner, set()).add(spec.name)
+        return names
+
+    def can_read_source(self, name: str) -> bool:
+        """Return True if the token covers all that a source deploys, which its status may quote."""
+        names = self._workloads_by_source.get(name)
+        return self.reads_everything or bool(names and names <= self.workloads)
+
+    def can_read_variables(self, source: str) -> bool:
+        return self.reads_everything or shares_source(self.state, self._scopes, source)
+
+    def can_read_deploy(self, deploy: Deploy) -> bool:
+        names = [*(item.service for item in deploy.changes), *(item.task for item in deploy.tasks)]
+        return all(self.can_read_in_deploy(name, deploy) for name in names)
 
     def can_read_in_deploy(self, name: str, deploy: Deploy | None) -> bool:
         """Return True if the token may read what a workload has printed in a deploy."""
@@ -50,10 +67,10 @@ class LogAccess:
         """Return the stage of a workload that a deploy could not create, and that has no spec."""
         if deploy.stack is not None and name in deploy.stack.workloads:
             return Stage(deploy.stack.project, name_environment(deploy.stack.environment))
-        preview = self._state.preview_sources.get(deploy.origin.source)
+        preview = self.state.preview_sources.get(deploy.origin.source)
         if preview is None:
             return None
-        running = iter_running_workloads(self._state)
+        running = iter_running_workloads(self.state)
         projects = {
             item.spec.project_name for item in running if item.owner == preview.parent_source
         }
@@ -62,26 +79,13 @@ class LogAccess:
     def can_read_container(self, container: AllocOrRun) -> bool:
         if isinstance(container, TaskRun) and container.token == self._token_id:
             return True
-        return self.can_read_in_deploy(container.service, self._state.deploys.get(container.deploy))
+        return self.can_read_in_deploy(container.service, self.state.deploys.get(container.deploy))
 
     def can_clone(self, repository: str) -> bool:
         """Return True if the token covers any workload that comes from a hosted repository."""
         url = HOSTED_URL_SCHEME + repository
-        sources = {name for name, source in self._state.sources.items() if source.url == url}
-        return self.reads_everything or any(
-            owner in sources and scope.covers(spec)
-            for spec, owner in iter_owned_specs(self._state)
-            for scope in self._scopes
-        )
-
-    def redact_event(self, event: Event) -> Event:
-        """Return an event without the log lines that the token may not read."""
-        data = event.data
-        if not isinstance(data, DeployFailedEvent) or not data.logs:
-            return event
-        if self.can_read_in_deploy(data.service, self._state.deploys.get(event.deploy)):
-            return event
-        return replace(event, data=replace(data, logs=()))
+        sources = {name for name, source in self.state.sources.items() if source.url == url}
+        return self.reads_everything or any(map(self.can_read_variables, sources))
 
     def build_refusal(self, action: str) -> ForbiddenError:
         return ForbiddenError(f"this token may not {action}", hint=advise_on_scopes(self._scopes))

@@ -12,6 +12,7 @@ from reconciler.api.server import responses
 from reconciler.api.server.bind import bind
 from reconciler.api.server.deploy_events import parse_last_event_id
 from reconciler.api.server.endpoint_definitions import RequestContext
+from reconciler.api.server.hidden_values import hide_values
 from reconciler.api.server.log_access import LogAccess
 from reconciler.api.sse import encode_sse_event
 from reconciler.api.types.rows import EventList, EventRow
@@ -64,7 +65,7 @@ async def list_cluster_events(ctx: RequestContext, call: calls.ListEvents) -> Ev
             ctx.server_dependencies.history, state, after, limit
         )
     access = LogAccess(state, ctx.token)
-    rows = tuple(build_event_row(access.redact_event(event)) for event in events)
+    rows = tuple(build_event_row(hide_values(access, event)) for event in events)
     return EventList(index=state.index, events=rows, stale=responses.stale_read_response_field(ctx))
 
 
@@ -109,7 +110,7 @@ async def _stream_cluster_events(
         for event in state.events_after(after):
             after = event.index
             if deploy in ("", event.deploy):
-                row = build_event_row(access.redact_event(event))
+                row = build_event_row(hide_values(access, event))
                 yield encode_sse_event(event.kind, row, event.index)
         state = await ledger.wait_for_change(state)
 

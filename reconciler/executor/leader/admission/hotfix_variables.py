@@ -5,12 +5,14 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from reconciler.errors import Unprocessable
+from reconciler.executor.leader.admission.token_scope import OutsideTokenScopeError
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm.service_handover_between_sources import find_workload_owner
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import ReleaseInputs, Source
 from reconciler.language.read import ManifestReadResult
 from reconciler.language.suffixed_names import suffixed_name
+from reconciler.plan.access.private_values import shares_source
 from reconciler.plan.releases.history import find_release_history
 
 
@@ -54,7 +56,13 @@ def find_hotfix_variables(
         live = dict(inputs.variables)
         declared = {*live, *(inputs.declared_variables or ())}
         needed = {*reading.variable_names} & {*declared, *configured}
-        for name in sorted(needed - request.variables.keys()):
+        needed -= request.variables.keys()
+        if needed and not shares_source(state, request.scopes, source.name):
+            raise OutsideTokenScopeError(  # a plan of the caller's own workload would show them
+                f"this token may not use the variables of source {source.name}",
+                hint=f"use another token, or pass: --var {min(needed)}=VALUE",
+            )
+        for name in sorted(needed):
             value = live.get(name) if name in declared else configured[name]
             if value != configured.get(name):
                 warnings.append(

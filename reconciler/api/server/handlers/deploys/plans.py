@@ -27,6 +27,8 @@ from reconciler.api.server.handlers.deploys.manifest_requests import (
 )
 from reconciler.api.server.handlers.deploys.start import validate_rollback_target
 from reconciler.api.server.handlers.deploys.stream import stream_deploy_events
+from reconciler.api.server.hidden_values import hide_values
+from reconciler.api.server.log_access import LogAccess
 from reconciler.api.server.lookups import require_source
 from reconciler.api.server.named_commits import (
     describe_left_out_commits,
@@ -149,11 +151,14 @@ async def _stream_rehearsal(
 ) -> Response:
     first = await cancel_on_disconnect(ctx.request, anext(results))
 
+    access = LogAccess(ctx.local_cluster_state, ctx.token)
+
     async def frames() -> AsyncGenerator[bytes]:
-        yield encode_sse_event("progress", first)
+        yield encode_sse_event("progress", hide_values(access, first))
         with contextlib.suppress(Unavailable):  # the rehearsal was interrupted; end the stream
             async for result in results:
-                yield encode_sse_event("done" if result.worlds else "progress", result)
+                kind = "done" if result.worlds else "progress"
+                yield encode_sse_event(kind, hide_values(access, result))
 
     return responses.event_stream_response(ctx, frames(), release=results.aclose)
 

@@ -18,6 +18,7 @@ from reconciler.api.server.deploy_events import (
 from reconciler.api.server.endpoint_definitions import RequestContext, cancel_on_disconnect
 from reconciler.api.server.error_responses import error_to_problem_details
 from reconciler.api.server.frame_batching import batch_frames
+from reconciler.api.server.hidden_values import hide_values
 from reconciler.api.server.log_access import LogAccess
 from reconciler.api.sse import cancel_and_wait, encode_sse_event
 from reconciler.api.types.rows import DetachedDeployResponse, QueuedDeployRejectedEvent
@@ -146,7 +147,7 @@ async def _encode_deploy_events(
     deploy = ctx.local_cluster_state.deploys.get(deploy_id)
     async for item in follow_deploy_with_progress(ctx.server_dependencies, deploy_id, after):
         if isinstance(item, Event):
-            yield encode_deploy_event(access.redact_event(item))
+            yield encode_deploy_event(hide_values(access, item))
         elif not isinstance(item, BuildOutputEvent) or access.can_read_in_deploy(
             item.service, deploy
         ):
