@@ -145,6 +145,3 @@ def advise_on_scopes(scopes: Scopes) -> str:
     if has_listed_calls(scopes):
         return f"ask an admin for access; this token has only: {describe_scopes(scopes)}"
     return f"use another token; this one is limited to {describe_scopes(scopes)}"
-
-
-has_grants = has_listed_calls

@@ -42,7 +42,6 @@ from reconciler.executor.leader.admission.token_scope import TokenScope
 from reconciler.executor.leader.admission.unsafe_deploys import review_unsafe_changes
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm.state import State
-from reconciler.fsm.token_scopes import has_grants
 from reconciler.plan.confirmations import describe_dangers, refuse_dangers
 from reconciler.plan.git_commit_annotations import add_git_commits_to_plan
 from reconciler.plan.plan_json import PlanView
@@ -62,7 +61,7 @@ class DeployAdmission(AdmissionDependencies, frozen=True):
         built_digests: Mapping[str, str] = NO_BUILT_IMAGES,
     ) -> PlannedDeploy:
         is_dry_run = purpose != "deploy"
-        if isinstance(request, DeployRequest) and has_grants(request.scopes):
+        if isinstance(request, DeployRequest) and any(s.separates_stages for s in request.scopes):
             project = (await parse_and_rename(request, state, self)).original.project.name
             request = narrow_request_to_stage(request, project, state)
         # Previews are evicted only for a deploy that passes every stage without them.
