@@ -87,7 +87,7 @@ def describe_unpaused_database(job: BackupJob) -> str:
     """Return the failure of a night in which no method but an unpaused copy has worked."""
     return "; ".join(
         (
-            "its database changes too fast for a pause, so mill has kept only an unpaused copy, "
+            "its database changes too fast for a pause, so only an unpaused copy was kept, "
             "which may be damaged",
             *job.warnings,
             "give the volume a `backup` block with `dump` or `command`",
