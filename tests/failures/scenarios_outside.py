@@ -134,7 +134,7 @@ def test_certificate_stays_while_its_authority_is_down(site: Site, tmp_path: Pat
         site.mill(
             "certificates", "set", authority.directory, "--email", "ops@example.com", *options
         )
-        site.deploy(web_service())
+        site.deploy(web_service().replace("{ }", "{ tls = false }"))
         wait_for(lambda: site.api("routes")["routes"][0].get("certificate_by"))
         wait_for(lambda: b"Pebble" in ssl.PEM_cert_to_DER_cert(fetch_certificate(site)))
         before = fetch_certificate(site)

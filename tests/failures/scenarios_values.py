@@ -26,7 +26,7 @@ from tests.support.accepted_values import PRINTABLE, quote, random_text
 def test_unusable_certificate_is_reported_while_the_previous_one_is_served(site: Site) -> None:
     good = create_with_openssl(*P256)
     site.mill("secret", "set", "app", stdin=good)
-    site.deploy(web_service().replace("{ }", '{ tls_secret = "app" }'))
+    site.deploy(web_service().replace("{ }", '{ tls_secret = "app"; tls = false }'))
     expiry = site.api("routes")["routes"][0]["certificate_ends"]
     for text, cause in (
         (create_with_openssl(*P256, "-pkeyopt", "ec_param_enc:explicit"), "unusual encoding"),
