@@ -50,6 +50,7 @@ def extract_deploys(state: State) -> dict[str, Deploy]:
             removed=tuple(with_restored_deploy_ids(item, carried) for item in deploy.removed),
             key="",
             replaced_versions=None,
+            inherited={name: make_restored_id(key) for name, key in deploy.inherited.items()},
         )
         for deploy in carried.values()
     )
@@ -57,8 +58,8 @@ def extract_deploys(state: State) -> dict[str, Deploy]:
 
 
 def _interrupt_watch(deploy: Deploy) -> Deploy:
-    if deploy.carried_watch:
-        return replace(deploy, carried_watch=replace(deploy.carried_watch, until_ms=0, joins=""))
+    if deploy.handover:
+        return replace(deploy, handover=replace(deploy.handover, until_ms=0, heir=""))
     if not deploy.watch_until_ms:
         return deploy
     return replace(

@@ -359,6 +359,14 @@ MISSING_CONTAINER_REASON = "its container disappeared"
 """The reason of a restart after a reboot. Stored reasons are compared with this text."""
 
 
+FailureKind = Literal["crash", "exit", "probe", "refused", "other"]
+"""Why a container is down: it has crashed, has exited with code 0, fails its probes, or refuses
+their connections. Any `other` cause, such as a reboot, is no fault of the program.
+"""
+PROBE_FAILURES: tuple[FailureKind, ...] = ("probe", "refused")
+PROGRAM_FAILURES: tuple[FailureKind, ...] = ("crash", *PROBE_FAILURES)
+
+
 UnhealthyRouting = Literal["", "busy", "last_resort"]
 """Why a live replica gets traffic although it is not healthy. A `busy` one keeps its share. The
 `last_resort` is a restarted one that gets traffic only while no replica is healthy.
@@ -436,6 +444,8 @@ class Allocation(
     probe_timed_out: bool = ignorable_by_older_nodes(False)
     """Whether `reason` is a health probe that timed out."""
     linger_phase: LingerPhase = ignorable_by_older_nodes("")
+    failure_kind: FailureKind | None = ignorable_by_older_nodes(None)
+    """The kind of `reason`. Read it with `get_failure_kind`, which also covers older records."""
 
     @property
     def is_unknown(self) -> bool:
@@ -543,7 +553,8 @@ class ServiceChange(
     redirects_to_https: bool = ignorable_by_older_nodes(False)
     """Set for a spec from a manifest: see `will_redirect_to_https`."""
     default_watch_ms: int = ignorable_by_older_nodes(0)
-    """The period of a default watch, to which the leader extends a minimal `watch_ms`; or 0."""
+    """The period of a watch that only repeated failures fail, as a worker's; or 0. The leader
+    extends its minimal `watch_ms` to that."""
     was_failing: bool = ignorable_by_older_nodes(False)
     """The old version was crashing or unhealthy too, so the default watch counts only requests."""
     rejected_secrets: tuple[PinnedSecretVersion, ...] = ignorable_by_older_nodes(())
@@ -981,7 +992,7 @@ class MissingHotfix(ImmutableRecord, frozen=True, kw_only=True):
 
 
 class WatchedWorker(ImmutableRecord, frozen=True):
-    """A service with neither a route nor `watch` that a watched deploy replaces.
+    """A worker in an explicit watch, as versions before 0.23.0 recorded it.
 
     `recovered_ms`: when its old version last recovered from repeated failures, or 0.
     `lacks_pass`: its failures count even if its old version was failing: that version did not pass
@@ -1013,26 +1024,28 @@ class WorkerExcuses(ImmutableRecord, frozen=True):
     down: tuple[str, ...] = ()
 
 
-class CarriedWatchFailure(ImmutableRecord, frozen=True):
-    """The reason why a service has not passed a carried watch."""
+class HandedOverFailure(ImmutableRecord, frozen=True):
+    """A service's failure for which a later deploy has prevented the rollback."""
 
     service: str
     reason: str
     at_ms: int
 
 
-class CarriedWatch(ImmutableRecord, frozen=True, kw_only=True):
-    """The continuation of a watch that a later deploy interrupted. It never causes a rollback.
+class WatchHandover(ImmutableRecord, frozen=True, kw_only=True, rename={"heir": "joins"}):
+    """The end of a watch by a later deploy, its `heir`.
 
-    It lasts until `until_ms` has passed and the watch of the later deploy, `joins`, has ended.
-    Afterwards, `until_ms` is 0.
+    `until_ms` is when the watch would have ended, and 0 once it can no longer reopen. `passed` are
+    the services that have since passed the watch of an heir.
     """
 
     until_ms: int
-    joins: str = ""
-    failures: tuple[CarriedWatchFailure, ...] = ()
+    heir: str = ""
+    failures: tuple[HandedOverFailure, ...] = ()
     passed: tuple[str, ...] = ()
     ended_ms: int = 0
+    only_reports: bool = ignorable_by_older_nodes(False)
+    """An earlier heir has already ended its rollback."""
 
 
 class ReplacedVersions(ImmutableRecord, frozen=True):
@@ -1047,10 +1060,11 @@ class ReplacedVersions(ImmutableRecord, frozen=True):
 
 
 class ResumedWatch(ImmutableRecord, frozen=True, since=22):
-    """The extent of a watch that can roll back again, past all releases that have not passed.
+    """The extent of a reopened watch's revert.
 
     `earlier` has the ids of the other deploys that its revert undoes, oldest first. `changes` has
-    the newest of their changes, or of its own, for each service that the revert restores.
+    the newest of their changes, or of its own, for each service that the revert restores. If it is
+    empty, the watch only reports a failure.
     """
 
     earlier: tuple[str, ...]
@@ -1092,7 +1106,7 @@ class WarningLabel(msgspec.Struct, frozen=True):
         return StoredWarningLabel(zlib.crc32(self.text.encode()), self.kind, self.subject)
 
 
-class Deploy(ImmutableRecord, frozen=True, kw_only=True):
+class Deploy(ImmutableRecord, frozen=True, kw_only=True, rename={"handover": "carried_watch"}):
     """One attempt to move the cluster from one set of revisions to another.
 
     - `vacated`: the (service, slot) pairs whose old allocations were stopped before the commit.
@@ -1165,7 +1179,7 @@ class Deploy(ImmutableRecord, frozen=True, kw_only=True):
     unhealthy_at_start: tuple[str, ...] = ignorable_by_older_nodes(())
     """The updated services whose old version was failing its probes when the deploy began."""
     worker_excuses: WorkerExcuses | None = ignorable_by_older_nodes(None)
-    carried_watch: CarriedWatch | None = ignorable_by_older_nodes(None)
+    handover: WatchHandover | None = ignorable_by_older_nodes(None)
     pending_revert: PendingRevert | None = added_in_format(16, None)
     """The revert that waits for the old version. It stays set if that version does not start."""
     kept_specs: tuple[ServiceSpec, ...] = ignorable_by_older_nodes(())
@@ -1183,6 +1197,10 @@ class Deploy(ImmutableRecord, frozen=True, kw_only=True):
     """How the old version failed that request, after the rollback had started it again."""
     replaced_versions: ReplacedVersions | None = ignorable_by_older_nodes(None)
     resumed_watch: ResumedWatch | None = added_in_format(22, None)
+    inherited: dict[str, str] = ignorable_by_older_nodes({})
+    """The services that its watch judges for earlier deploys, each with the id of its deploy."""
+    passed_generations: dict[str, int] = ignorable_by_older_nodes({})
+    """The services that have lasted their own `watch` before the others, with their generation."""
 
     @property
     def revertible_changes(self) -> tuple[ServiceChange, ...]:
@@ -1191,12 +1209,12 @@ class Deploy(ImmutableRecord, frozen=True, kw_only=True):
 
     @property
     def has_default_watch(self) -> bool:
-        return any(change.default_watch_ms for change in self.changes)
+        return bool(self.watch_period_ms) and not any(c.has_explicit_watch for c in self.changes)
 
     @property
-    def carried_until_ms(self) -> int:
-        """The earliest end of the carried watch, or 0 if none is running."""
-        return self.carried_watch.until_ms if self.carried_watch else 0
+    def awaits_heir(self) -> bool:
+        """Whether a later deploy has ended its watch, which may still reopen."""
+        return self.handover is not None and self.handover.until_ms > 0
 
     @property
     def watch_period_ms(self) -> int:
@@ -1211,8 +1229,7 @@ class Deploy(ImmutableRecord, frozen=True, kw_only=True):
         if self.reverted_by:
             return "failed"
         if self.watch_ended_early:
-            carried = self.carried_watch
-            failures = carried.failures if carried else self.watch_interruption
+            failures = self.handover.failures if self.handover else self.watch_interruption
             is_shown = failures or self.excess_errors or not self.has_default_watch
             return "interrupted" if is_shown else None
         if self.watch_until_ms:

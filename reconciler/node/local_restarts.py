@@ -21,7 +21,11 @@ from reconciler.errors import MillError
 from reconciler.executor.agent.alloc_supervisor import AllocSupervisor
 from reconciler.executor.agent.server import AgentServer
 from reconciler.executor.leader.agent_connections import LeaderTimings
-from reconciler.executor.leader.alloc_status import describe_alloc_failure, is_planned_exit
+from reconciler.executor.leader.alloc_status import (
+    classify_alloc_failure,
+    describe_alloc_failure,
+    is_planned_exit,
+)
 from reconciler.executor.leader.container_start_request import alloc_start_request
 from reconciler.executor.leader.unhealthy_replicas import needs_restart
 from reconciler.executor.rpc.messages import AllocReport, StartRequest
@@ -374,7 +378,10 @@ class LocalRestartController(msgspec.Struct):
         request = build_local_start_request(state, alloc, self.ledger.raft_term)
         if request is None or (request.network and not self.can_isolate_networks()):
             return
-        if self.supervisor.restart_locally(request, reason):
+        kind = (
+            classify_alloc_failure(report) if report and reason != PLANNED_EXIT_REASON else "other"
+        )
+        if self.supervisor.restart_locally(request, reason, kind):
             log.info("alloc_restarted_locally", alloc=alloc.id, reason=reason)
             count = 0 if reason == PLANNED_EXIT_REASON else series.count + 1
             self._failures[alloc.id] = _FailureSeries(

@@ -4,7 +4,8 @@ Runs on the leader. Start with `deploy_plan.py`. The package `releases` answers 
 sources and their commits, `access` those about routes and tokens, and `cluster_file` compares the
 cluster's own settings.
 
-The package `data` decides which data a deploy can change or lose.
+The package `data` decides which data a deploy can change or lose, and `watch` how a deploy is judged
+after its switch.
 
 | question | module |
 |---|---|
@@ -28,9 +29,7 @@ The package `data` decides which data a deploy can change or lose.
 | When is a replica restarted? | `restart_policy` |
 | Why has a workload failed? | `needed_services`, `missing_containers`, `failing_worker_advice` |
 | Does a service fail requests? | `http_error_episodes`, `service_traffic` |
-| Which deploys and services are watched? | `default_watch`, `stateful_services`, `standby_choice` |
-| Does a watch pass? | `watches`, `error_rate_rollback`, `worker_failures` |
-| Can a failed watch bring the old version back? | `revert_preparation`, `unproven_releases` |
+| What fails a watch? | `error_rate_rollback`, `worker_failures`, `stateful_services` |
 | Which request compares two versions, and whom does it reach? | `route_requests`, `staged_calls` |
 | What does a source's rollback deploy? | `rollback` |
 | What else does a rollback change? | `rollback_effects` |

@@ -14,10 +14,9 @@ from reconciler.plan.releases.rollback_targets import (
     find_previous_revision,
     is_same_service_version,
 )
-from reconciler.plan.releases.watch_scope import MIN_RECOVERY_MS
 from reconciler.plan.restart_policy import has_served_since_start
 from reconciler.plan.same_version import is_same_version
-from reconciler.plan.worker_failures import is_failing, is_most_of_service
+from reconciler.plan.worker_failures import MIN_RECOVERY_MS, is_failing, is_most_of_service
 
 
 def add_advice_on_failing_worker(

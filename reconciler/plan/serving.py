@@ -13,11 +13,17 @@ from typing import Literal, Protocol
 
 from reconciler.fsm.allocation_index import find_allocs_of_service
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Allocation, Deploy, UnhealthyRouting
+from reconciler.fsm.state_records import (
+    PROBE_FAILURES,
+    Allocation,
+    Deploy,
+    FailureKind,
+    UnhealthyRouting,
+)
 from reconciler.plan.error_rate_rollback import ERROR_WINDOW_S, ResponseCounts
 from reconciler.plan.restart_policy import has_served_since_start
 from reconciler.plan.service_traffic import ServiceTraffic
-from reconciler.plan.stored_reasons import is_probe_failure, is_refused_probe
+from reconciler.plan.stored_reasons import fails_probes, get_failure_kind, read_failure_kind
 from reconciler.plan.worker_failures import list_replicas
 
 MAX_SIGN_AGE_MS = 120_000
@@ -51,6 +57,8 @@ class ProbeReport(Protocol):
     def is_busy(self) -> bool: ...
     @property
     def local_restart_reason(self) -> str: ...
+    @property
+    def local_restart_kind(self) -> FailureKind | None: ...
 
 
 # -- by the recorded state -------------------------------------------------------------------------
@@ -79,7 +87,7 @@ def has_healthy_replica(state: State, service: str) -> bool:
 def is_routed_while_unhealthy(alloc: Allocation) -> bool:
     """Return True if a replica fails its probes, but still gets traffic if none is healthy."""
     is_known = has_served_since_start(alloc) or alloc.unhealthy_routing == "last_resort"
-    return alloc.status == "running" and is_known and is_probe_failure(alloc.reason)
+    return alloc.status == "running" and is_known and fails_probes(alloc)
 
 
 def gets_traffic_while_unhealthy(state: State, alloc: Allocation) -> bool:
@@ -94,7 +102,11 @@ def gets_traffic_while_unhealthy(state: State, alloc: Allocation) -> bool:
 
 def was_restarted_for_probes(alloc: Allocation, report: ProbeReport) -> bool:
     """Return True if a replica was once healthy, and failed probes caused its last restart."""
-    return bool(alloc.healthy_ms) and is_probe_failure(report.local_restart_reason or alloc.reason)
+    if report.local_restart_reason:
+        kind = report.local_restart_kind or read_failure_kind(report.local_restart_reason)
+    else:
+        kind = get_failure_kind(alloc)
+    return bool(alloc.healthy_ms) and kind in PROBE_FAILURES
 
 
 def select_unhealthy_routing(
@@ -158,7 +170,7 @@ def judge_stopped_replicas(replicas: Sequence[Allocation]) -> ServingVerdict:
     five minutes, and the old version may take longer than that to start.
     """
     is_restarting = any(
-        is_probe_failure(alloc.reason) and not is_refused_probe(alloc.reason)
+        get_failure_kind(alloc) == "probe"
         for alloc in replicas
         if not is_routed_while_unhealthy(alloc)
     )

@@ -20,11 +20,11 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, ServiceChange, TaskChange
 from reconciler.language.spec import can_update_without_replacing_containers
 from reconciler.plan.backups.undone_migrations import list_volumes_that_lack_task
-from reconciler.plan.default_watch import with_default_watch
 from reconciler.plan.deploy_plan import make_deploy_plan
 from reconciler.plan.diff import DesiredService, describe_kept_change
 from reconciler.plan.rejected_secrets import choose_secret_versions
 from reconciler.plan.tasks import is_same_task_ignoring_build
+from reconciler.plan.watch.planner import with_watches
 
 
 def revise_deploy_for_unchanged_images(
@@ -50,7 +50,7 @@ def revise_deploy_for_unchanged_images(
     if changes:
         revised = {change.service: change for change in changes}
         merged = [revised.get(change.service, change) for change in deploy.changes]
-        watched = with_default_watch(state, deploy.origin, merged, state.specs)
+        watched = with_watches(state, deploy.origin, merged, state.specs)
         changes = tuple(c for c in watched if c.service in revised or c not in deploy.changes)
     return changes, tuple(change for change in tasks if change not in deploy.tasks)
 
@@ -193,7 +193,6 @@ def _as_unchanged(state: State, change: ServiceChange) -> ServiceChange:
         strategy="",
         batch=0,
         stops_first=False,
-        watch_ms=0,
         rollback_revision=0,
         diverged=change.diverged and service.diverged,
     )
@@ -225,7 +224,6 @@ def _place_on_running_containers(
             batch=new.batch,
             stops_first=new.stops_first,
             secrets=new.secrets,
-            watch_ms=0,
         )
         for change in changes
         if (new := placed.get(change.service))

@@ -8,7 +8,14 @@ from __future__ import annotations
 
 import re
 
-from reconciler.fsm.state_records import Deploy, Source
+from reconciler.fsm.state_records import (
+    PROBE_FAILURES,
+    PROGRAM_FAILURES,
+    Allocation,
+    Deploy,
+    FailureKind,
+    Source,
+)
 
 USER_CANCEL_REASON = "cancelled"
 """The reason that `mill cancel` records. If mill cancels a deploy, it gives another reason."""
@@ -48,28 +55,30 @@ def is_pull_failure(reason: str) -> bool:
     return reason.startswith("cannot pull ")
 
 
-def is_own_failure(reason: str) -> bool:
-    """Return True if a reason from `describe_alloc_failure` blames the program itself."""
-    return reason.startswith(("unhealthy: ", "exited with code ", "was killed"))
+def get_failure_kind(alloc: Allocation) -> FailureKind:
+    """Return the kind of an allocation's `reason`. Before 0.23.0, only its text said that."""
+    return alloc.failure_kind or read_failure_kind(alloc.reason)
 
 
-def is_probe_failure(reason: str) -> bool:
-    """Return True if a reason from `describe_alloc_failure` is a failed health check."""
-    return reason.startswith("unhealthy: ")
+def read_failure_kind(reason: str) -> FailureKind:
+    if reason.startswith("unhealthy: "):
+        return "refused" if ": connection refused" in reason else "probe"
+    if reason.startswith("exited with code 0"):
+        return "exit"
+    return "crash" if reason.startswith(("exited with code ", "was killed")) else "other"
+
+
+def fails_probes(alloc: Allocation) -> bool:
+    return get_failure_kind(alloc) in PROBE_FAILURES
+
+
+def has_program_failure(alloc: Allocation) -> bool:
+    return get_failure_kind(alloc) in PROGRAM_FAILURES
 
 
 def is_probe_timeout(reason: str, *, is_marked: bool) -> bool:
     """Return True if a probe timed out. Before 0.20.0, no `probe_timed_out` marked that."""
-    return is_marked or (is_probe_failure(reason) and " timed out after " in reason)
-
-
-def is_refused_probe(reason: str) -> bool:
-    return is_probe_failure(reason) and ": connection refused" in reason
-
-
-def is_program_failure(reason: str) -> bool:
-    """Return True for a crash or a failed health check; False for exit code 0 or a node's fault."""
-    return is_own_failure(reason) and not reason.startswith("exited with code 0")
+    return is_marked or (read_failure_kind(reason) == "probe" and " timed out after " in reason)
 
 
 def is_routine_wait(reason: str) -> bool:

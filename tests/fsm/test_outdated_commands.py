@@ -26,7 +26,7 @@ from reconciler.fsm.state_records import (
     TaskChange,
     VolumeBackups,
 )
-from reconciler.plan.rollout_strategy import plan_deploy_revert
+from reconciler.plan.watch.revert_plan import plan_deploy_revert
 from tests.fsm.helpers import make_restore_chunks
 from tests.fsm.machine import FsmDriver, make_cluster, make_service
 from tests.fsm.task_specs import (

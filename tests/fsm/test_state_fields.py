@@ -91,8 +91,8 @@ def generate_state(random: Random) -> State:
     deploy = replace(
         deploy, id="d-7", outcome="deployed", origin=origin, secrets=(change,), watch_until_ms=0
     )
-    carried_watch = replace(deploy.carried_watch, until_ms=0, joins="")
-    deploy = replace(deploy, carried_watch=carried_watch, replaced_versions=None)
+    handover = replace(deploy.handover, until_ms=0, heir="")
+    deploy = replace(deploy, handover=handover, replaced_versions=None, inherited={})
     assert state.store is not None
     return replace(
         state,

@@ -12,7 +12,8 @@ from reconciler.fsm.state_records import (
     TaskChange,
 )
 from reconciler.language.spec import Route, encode_canonical_spec, spec_hash
-from reconciler.plan.rollout_strategy import old_allocs_kept_for_revert, plan_deploy_revert
+from reconciler.plan.watch.revert_plan import plan_deploy_revert
+from reconciler.plan.watch.standbys import list_standbys
 from tests.fsm.machine import FsmDriver, make_cluster, make_service
 from tests.fsm.task_specs import deploy_tasks, make_task, store_task_spec
 
@@ -83,8 +84,7 @@ def test_revert_restores_changed_and_removed_services_in_one_entry() -> None:
     machine, failed = make_watched_deploy()
     vips = {service.name: service.vip for service in machine.state.deploys[failed].before}
     healthy_ids = {
-        alloc.id
-        for alloc in old_allocs_kept_for_revert(machine.state, machine.state.deploys[failed])
+        alloc.id for alloc in list_standbys(machine.state, machine.state.deploys[failed])
     }
     assert len(healthy_ids) == 2
     assert not machine.submit(

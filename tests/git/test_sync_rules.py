@@ -15,8 +15,6 @@ from tests.fsm.deployed_commits import deploy, hotfix, make_state
 from tests.plan.watched_release import NEXT, OLD, edit_release
 
 PROD = r.Source(name="prod", url="", gates=r.ReleaseGates(after="staging", after_requests=1))
-FAILURE = r.CarriedWatchFailure(service="web", reason="crashed", at_ms=1)
-FAILED = r.CarriedWatch(until_ms=0, failures=(FAILURE,))
 
 
 @pytest.mark.parametrize(
@@ -24,7 +22,6 @@ FAILED = r.CarriedWatch(until_ms=0, failures=(FAILURE,))
     [
         ({}, "it needs 1 successful request on staging"),
         ({"watch_ended_early": True}, "its watch on staging was interrupted"),
-        ({"watch_ended_early": True, "carried_watch": FAILED}, "web did not pass the watch"),
     ],
 )
 def test_after_stays_closed_without_requests_or_a_passed_watch(fields, detail):

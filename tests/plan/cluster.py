@@ -5,6 +5,8 @@ from __future__ import annotations
 import hashlib
 from dataclasses import dataclass, field
 
+import msgspec
+
 from reconciler.fsm import commands as c
 from reconciler.fsm.apply import apply
 from reconciler.fsm.codec import LogEntry
@@ -21,7 +23,8 @@ from reconciler.language.spec import (
 )
 from reconciler.plan.deploy_plan import DeployPlan, make_deploy_plan
 from reconciler.plan.diff import MANUAL_OWNER, DesiredService
-from reconciler.plan.watches import review_built_deploy
+from reconciler.plan.watch.handover import find_inherited_services, review_built_deploy
+from reconciler.plan.watch.planner import with_watches
 from reconciler.versioned_structs import FORMAT
 
 GIB = 1 << 30
@@ -93,7 +96,12 @@ class PlanningCluster:
         self, *specs: ServiceSpec, owner: str = MANUAL_OWNER, prune: bool = False, build: int = 1
     ) -> DeployPlan:
         desired_services = [DesiredService(spec, fake_digest(spec, build)) for spec in specs]
-        return make_deploy_plan(desired_services, self.state, owner=owner, prune=prune)
+        plan = make_deploy_plan(desired_services, self.state, owner=owner, prune=prune)
+        if not any(spec.watch_ms for spec in specs):
+            return plan
+        by_hash = {diff.spec_hash: diff.spec for diff in plan.diffs if diff.spec}
+        changes = with_watches(self.state, DeployTrigger(), plan.changes, by_hash)
+        return msgspec.structs.replace(plan, changes=changes)
 
     def deploy(
         self, *specs: ServiceSpec, owner: str = MANUAL_OWNER, prune: bool = False, build: int = 1
@@ -124,7 +132,8 @@ class PlanningCluster:
             self.submit(review)
         for change in command.changes:
             self._start_new_allocs(deploy, change)
-        self.submit(c.CommitDeploy(deploy))
+        inherited = find_inherited_services(self.state, self.state.deploys[deploy])
+        self.submit(c.CommitDeploy(deploy, inherited=inherited))
         self.submit(c.ConfirmDeployRoutes(deploy))
         for alloc in list(self.state.allocations.values()):
             if alloc.status == "stopping":

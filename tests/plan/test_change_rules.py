@@ -15,11 +15,10 @@ from reconciler.plan.alloc_stops import is_database
 from reconciler.plan.diff import ServiceDiff
 from reconciler.plan.releases.hotfix_changes import is_image_older
 from reconciler.plan.releases.retention import _has_new_containers
-from reconciler.plan.releases.watch_scope import is_covered
-from reconciler.plan.revert_preparation import is_revert_to_same_version
+from reconciler.plan.releases.watch_scope import find_covered_change
 from reconciler.plan.rollback import has_rollback_effect
 from reconciler.plan.skip_unchanged_images import _can_keep_containers
-from reconciler.plan.watches import awaits_later_deploy
+from reconciler.plan.watch.revert_plan import _is_same_version
 from tests.plan.cluster import make_three_node_cluster
 from tests.plan.watched_release import DEPLOY, WEB, edit_release
 
@@ -69,7 +68,7 @@ def test_rollback_must_change_a_service_a_task_or_a_secret(fields, plan_fields, 
 )
 def test_revert_is_to_the_same_version_only_if_nothing_differs(fields, tasks, expected):
     deploy = replace(STATE.deploys[DEPLOY], tasks=tasks)
-    assert is_revert_to_same_version(STATE, deploy, [replace(CHANGE, **fields)]) is expected
+    assert _is_same_version(STATE, deploy, [replace(CHANGE, **fields)]) is expected
 
 
 BUILT = replace(WEB, build=ImageBuildSpec())
@@ -106,7 +105,8 @@ def test_containers_are_new_if_they_start_and_repeat_no_revision(fields, expecte
     assert _has_new_containers(STATE.services["web"], replace(CHANGE, **fields)) is expected
 
 
-FAILING = r.WatchedWorker("worker", recovered_ms=STATE.time_ms + 1)
+LISTED = {"worker.change.watch_ms": 0, "deploy.watched_workers": (r.WatchedWorker("worker"),)}
+"""A worker in an explicit watch, as 0.22.0 stored it."""
 
 
 @pytest.mark.parametrize(
@@ -115,45 +115,16 @@ FAILING = r.WatchedWorker("worker", recovered_ms=STATE.time_ms + 1)
         ("web", {}, True),
         ("web", {"web.change.action": "create"}, False),
         ("worker", {}, True),
-        ("worker", {"deploy.watched_workers": (r.WatchedWorker("other"),)}, False),
-        ("worker", {"worker.change.batch": 1}, True),
-        ("worker", {"worker.change.slots": KEPT}, False),
-        ("worker", {"web.change.watch_ms": 0}, False),
-        ("worker", {"deploy.watched_workers": (FAILING,)}, False),
-        ("worker", {"deploy.watched_workers": (replace(FAILING, lacks_pass=True),)}, True),
+        ("worker", {"worker.change.watch_ms": 0}, False),
+        ("worker", LISTED, True),
+        ("worker", LISTED | {"worker.change.slots": KEPT}, False),
+        ("worker", LISTED | {"origin.kind": "rollback"}, False),
+        ("worker", LISTED | {"deploy.watched_workers": (r.WatchedWorker("worker", 1),)}, False),
     ],
 )
 def test_watch_covers_the_services_that_it_replaces(service, edits, expected):
-    deploy = edit_release(edits).deploys[DEPLOY]
-    assert is_covered(deploy, deploy.find_service_change(service)) is expected
-
-
-JOINED = {"deploy.carried_watch": r.CarriedWatch(until_ms=1, joins="d-99")}
-REPLACED = {
-    "deploy.carried_watch": r.CarriedWatch(until_ms=1),
-    "web.service.revisions": (OLD, replace(NEW, deploy="d-99")),
-}
-UNWATCHED = {"watch_until_ms": 0, "outcome": "running"}
-
-
-@pytest.mark.parametrize(
-    ("edits", "fields", "expected"),
-    [
-        ({}, {}, False),
-        (JOINED, {}, True),
-        (JOINED, UNWATCHED, False),
-        (JOINED, UNWATCHED | {"committed": False}, True),
-        (JOINED, UNWATCHED | {"committed": False, "outcome": "rolled_back"}, False),
-        (REPLACED, {}, True),
-        (REPLACED, UNWATCHED, False),
-        (REPLACED | {"web.change.action": "create"}, {}, False),
-    ],
-)
-def test_interrupted_watch_lasts_until_the_later_watch_ends(edits, fields, expected):
     state = edit_release(edits)
-    later = replace(STATE.deploys[DEPLOY], id="d-99", **fields)
-    state = replace(state, deploys=state.deploys | {later.id: later})
-    assert awaits_later_deploy(state, state.deploys[DEPLOY]) is expected
+    assert bool(find_covered_change(state, state.deploys[DEPLOY], service)) is expected
 
 
 HOTFIX_MS = STATE.time_ms + 100

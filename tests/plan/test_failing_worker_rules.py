@@ -5,12 +5,11 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from reconciler.fsm.state_records import DeployFailure, Preview, WatchedWorker
+from reconciler.fsm.state_records import DeployFailure, Preview
 from reconciler.language.spec import ListenPortSpec
 from reconciler.plan.failing_worker_advice import add_advice_on_failing_worker
 from reconciler.plan.releases.migrations import describe_impact_of_failed_deploys
-from reconciler.plan.releases.watch_scope import explain_failure_without_revert
-from reconciler.plan.worker_failures import is_failing, select_workers_to_watch
+from reconciler.plan.worker_failures import is_failing
 from reconciler.plan.worker_order import select_waiting_services
 from tests.plan.watched_release import DEPLOY, NEXT, WEB, edit_release
 
@@ -115,32 +114,6 @@ def test_only_an_unstarted_worker_of_a_new_version_waits_for_web(edits, waits):
     assert bool(select_waiting_services(state, state.deploys[DEPLOY], 0)) == waits
 
 
-@pytest.mark.parametrize(
-    ("edits", "service", "reason"),
-    [
-        ({"origin.kind": "manual"}, "worker", ""),
-        ({"origin.kind": "rollback"}, "web", ""),
-        (
-            {"origin.kind": "rollback"},
-            "worker",
-            "worker keeps failing, which does not undo a rollback",
-        ),
-        (
-            {"origin.kind": "manual", "web.change.diverged": True},
-            "worker",
-            "worker keeps failing, which does not undo a hotfix",
-        ),
-        (
-            {"deploy.watched_workers": (WatchedWorker("worker", 1),)},
-            "worker",
-            "worker still fails, as in its previous watch",
-        ),
-    ],
-)
-def test_worker_reverts_no_emergency_and_no_deploy_that_found_it_failing(edits, service, reason):
-    assert explain_failure_without_revert(edit_release(edits).deploys[DEPLOY], service) == reason
-
-
 def test_alarm_names_only_the_deploys_that_ran_a_worker():
     ran = edit_release({"deploy.workers_run": ("worker",)}).deploys[DEPLOY]
     waited = edit_release({"origin.commit": NEXT}).deploys[DEPLOY]
@@ -167,12 +140,3 @@ def test_crashed_replica_and_one_in_a_crash_loop_are_a_failing_majority():
     second = {"db.service": "worker", "db.slot": 1, "db.failures": 2, "worker.spec.replicas": 2}
     assert is_failing(edit_release(CRASHED | second), "worker", 1000)
     assert not is_failing(edit_release(second), "worker", 1000)
-
-
-@pytest.mark.parametrize(("edits", "is_watched"), [({}, True), (CRASHED, False), (ROLLBACK, True)])
-def test_worker_that_is_already_down_is_watched_only_in_an_emergency(edits, is_watched):
-    state = edit_release(edits)
-    deploy = state.deploys[DEPLOY]
-    specs = {name: state.live_spec(name) for name in state.services}
-    workers = select_workers_to_watch(state, deploy.origin, deploy.changes, specs)
-    assert any(worker.service == "worker" for worker in workers) == is_watched

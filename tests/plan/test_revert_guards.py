@@ -24,27 +24,27 @@ from reconciler.fsm.state_records import (
 from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.language.spec import Volume
 from reconciler.plan.releases.rollback_targets import check_live_release
-from reconciler.plan.revert_preparation import (
+from reconciler.plan.watch.handover import awaits_revert, make_handover, review_built_deploy
+from reconciler.plan.watch.periods import find_alloc_failing_explicit_watch
+from reconciler.plan.watch.revert_commands import make_revert_commands
+from reconciler.plan.watch.revert_plan import plan_deploy_revert, plan_revert
+from reconciler.plan.watch.standbys import (
     list_failed_starts,
     list_started_standbys,
-    select_changes_to_start_first,
-)
-from reconciler.plan.rollout_strategy import (
-    find_alloc_failed_after_deploy,
-    plan_deploy_revert,
     services_reverted_without_standby,
-)
-from reconciler.plan.watches import (
-    awaits_revert,
-    make_revert_commands,
-    make_watch_carry,
-    review_built_deploy,
 )
 from tests.plan.cluster import PlanningCluster
 from tests.plan.watched_release import ALLOCS, DB, DEPLOY, NEXT, RUNNING, WEB, WORKER, edit_release
 
 PENDING = {"deploy.pending_revert": PendingRevert(failure=DeployFailure(reason=""), since_ms=1)}
 STARTED = {"web.change.watch_without_standby": True, "standby.standby_for": DEPLOY}
+
+
+def make_revert(state):
+    deploy = state.deploys[DEPLOY]
+    changes = plan_deploy_revert(state, deploy, [ALLOCS["standby"]])
+    (revert,) = make_revert_commands(state, deploy, changes, DeployFailure(reason="errors"))
+    return revert
 
 
 @pytest.mark.parametrize(
@@ -87,7 +87,7 @@ def test_revert_keeps_only_its_own_usable_standby(edits, healthy, kept):
 )
 def test_reboot_does_not_fail_a_watch(reason, fails):
     state = edit_release({"web.status": "starting", "web.reason": reason})
-    assert bool(find_alloc_failed_after_deploy(state, state.deploys[DEPLOY])) == fails
+    assert bool(find_alloc_failing_explicit_watch(state, state.deploys[DEPLOY])) == fails
 
 
 @pytest.mark.parametrize(("held_ms", "commands"), [(1, [ReleaseSourceHold("prod")]), (999, [])])
@@ -134,19 +134,21 @@ def test_starts_of_another_rollback_do_not_count(edits, started, failed):
     state = edit_release(STARTED | edits)
     deploy = state.deploys[DEPLOY]
     web = deploy.find_service_change("web")
-    assert len(list_started_standbys(state, deploy, web)) == started
-    assert len(list_failed_starts(state, deploy, web)) == failed
+    assert len(list_started_standbys(state, deploy, web.service)) == started
+    assert len(list_failed_starts(state, deploy, web.service)) == failed
 
 
 @pytest.mark.parametrize(
-    ("edits", "first"),
-    [({}, ["web"]), ({"web.spec.volumes": (Volume(name="data", path="/data", shared=True),)}, [])],
+    ("volumes", "first"),
+    [((), ["web"]), ((Volume(name="data", path="/data", shared=True),), [])],
 )
-def test_sole_writer_of_a_volume_does_not_start_beside_the_new_version(edits, first):
-    state = edit_release(STARTED | edits)
+def test_sole_writer_of_a_volume_does_not_start_beside_the_new_version(volumes, first):
+    state = edit_release(STARTED)
+    old = state.services["web"].revisions[0].spec_hash
+    state = replace(state, specs=state.specs | {old: replace(state.specs[old], volumes=volumes)})
     deploy = state.deploys[DEPLOY]
-    changes = select_changes_to_start_first(state, deploy, deploy.changes)
-    assert [change.service for change in changes] == first
+    plan = plan_revert(state, deploy, DeployFailure(reason="", service="web"), {}, {}, 0)
+    assert [change.service for change in plan.first] == first
 
 
 @pytest.mark.parametrize(
@@ -159,16 +161,16 @@ def test_sole_writer_of_a_volume_does_not_start_beside_the_new_version(edits, fi
 )
 def test_log_does_not_switch_to_a_standby_that_was_lost_after_the_plan(meanwhile, is_live):
     state = edit_release({})
-    (revert,) = make_revert_commands(
-        state, state.deploys[DEPLOY], [ALLOCS["standby"]], DeployFailure(reason="errors")
-    )
+    revert = make_revert(state)
     reverted = PlanningCluster(edit_release(meanwhile)).submit(revert)
     assert reverted.allocations[ALLOCS["standby"]].live == is_live
 
 
-def test_carried_watch_records_excuses_but_regains_no_rollback():
+def test_log_of_an_older_leader_may_record_excuses_for_an_ended_watch():
     cluster = PlanningCluster(edit_release({}))
-    cluster.submit(make_watch_carry(cluster.state, cluster.state.deploys[DEPLOY], "a later deploy"))
+    cluster.submit(
+        make_handover(cluster.state, cluster.state.deploys[DEPLOY], "a later deploy", "")
+    )
     excuses = WorkerExcuses((), ("db",))
     deploy = cluster.submit(ExtendDeployWatch(DEPLOY, 99_000, excuses)).deploys[DEPLOY]
     assert (deploy.worker_excuses, deploy.watch_until_ms) == (excuses, 0)
@@ -209,9 +211,7 @@ def test_rollback_to_a_commit_does_not_end_the_hold():
 )
 def test_revert_holds_requests_only_for_an_old_version_that_had_to_start(edits, held):
     state = edit_release(edits)
-    (revert,) = make_revert_commands(
-        state, state.deploys[DEPLOY], [ALLOCS["standby"]], DeployFailure(reason="errors")
-    )
+    revert = make_revert(state)
     state = PlanningCluster(state).submit(revert)
     assert services_reverted_without_standby(state, state.deploys[state.active_deploy]) == held
 
@@ -226,5 +226,8 @@ def test_revert_names_only_the_hotfix_that_it_undoes(is_committed):
     if is_committed:
         plan = cluster.plan(fixed, WORKER, DB, owner="prod")
         cluster.execute_plan(plan, DeployTrigger(kind="git", source="prod", commit=NEXT))
-    (revert,) = make_revert_commands(cluster.state, hotfix, [], DeployFailure(reason="web crashed"))
+    changes = plan_deploy_revert(cluster.state, hotfix, [])
+    (revert,) = make_revert_commands(
+        cluster.state, hotfix, changes, DeployFailure(reason="web crashed")
+    )
     assert revert.failure.reason == f"the hotfix {hotfix.id} is gone, because web crashed"

@@ -21,7 +21,7 @@ from reconciler.plan.releases.history import ManualRollback, Release, ReleaseHis
 from reconciler.plan.releases.roll_forwards import list_pending_roll_forwards
 from reconciler.plan.releases.rollback_targets import _has_failed
 from reconciler.plan.releases.versions import WorkloadVersion
-from reconciler.plan.watches import _spares_watch
+from reconciler.plan.watch.handover import _spares_watch
 from tests.plan.watched_release import ALLOCS, DEPLOY, WEB, WORKER, edit_release
 
 STATE = edit_release({})
@@ -229,7 +229,7 @@ KEPT = {"slots": (ReplicaSlot("node-1", keep=ALLOCS["web"]),)}
         ("git", "git", {"action": "unchanged"}, True),
         ("git", "git", KEPT, True),
         ("git", "restart", {}, True),
-        ("git", "git", {"service": "worker"}, True),
+        ("git", "git", {"service": "worker"}, False),
         ("git", "git", {"service": "worker", "action": "remove"}, False),
         ("git", "manual", {"service": "worker"}, False),
         ("git", "git", {"service": "db"}, False),

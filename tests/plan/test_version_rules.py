@@ -27,8 +27,8 @@ from reconciler.plan.releases.image_rebuilds import is_rebuilt_since
 from reconciler.plan.releases.rollback_targets import is_good_release
 from reconciler.plan.releases.versions import WorkloadVersion
 from reconciler.plan.resource_reservations import NO_USAGE
-from reconciler.plan.rollout_strategy import _plan_service_revert
 from reconciler.plan.same_version import has_settings_of, is_same_declared_spec
+from reconciler.plan.watch.revert_plan import plan_deploy_revert
 from tests.plan.watched_release import ALLOCS, DEPLOY, WEB, edit_release
 
 STATE = edit_release({})
@@ -137,8 +137,9 @@ def test_revert_goes_one_at_a_time_if_either_version_allows_it(
     }
     state = replace(STATE, specs=STATE.specs | specs)
     change = replace(CHANGE, strategy=strategy, slots=(ReplicaSlot("node-1"),) * new_replicas)
-    previous = replace(state.services["web"], live=OLD.number)
-    revert = _plan_service_revert(state, state.deploys[DEPLOY], change, previous, ())
+    full = {name: replace(node, memory_bytes=0) for name, node in state.nodes.items()}
+    deploy = replace(state.deploys[DEPLOY], changes=(change,))
+    (revert,) = plan_deploy_revert(replace(state, nodes=full), deploy, ())
     assert revert.stops_first is expected
 
 

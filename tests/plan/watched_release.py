@@ -9,7 +9,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import DeployTrigger, Source, WatchedWorker
+from reconciler.fsm.state_records import DeployTrigger, Source
 from reconciler.language.spec import ImageBuildSpec
 from reconciler.plan.worker_failures import list_replicas
 from tests.plan.cluster import make_routes, make_service, make_three_node_cluster
@@ -33,9 +33,7 @@ def _deploy_both_commits() -> State:
         )
         deploy = cluster.execute_plan(plan, DeployTrigger(kind="git", source="prod", commit=commit))
     state = cluster.state
-    watched = replace(
-        state.deploys[deploy], pulls_done=True, watched_workers=(WatchedWorker("worker"),)
-    )
+    watched = replace(state.deploys[deploy], pulls_done=True)
     source = Source(name="prod", url="https://git.test/a", status="synced", head=NEW, applied=NEW)
     return replace(state, deploys=state.deploys | {deploy: watched}, sources={"prod": source})
 

@@ -33,9 +33,10 @@ from reconciler.git.sources.hotfix_repositories import HotfixRepositories
 from reconciler.git.sources.source_sync import SourceSync
 from reconciler.node.leadership import LeaderLoopSupervisor
 from reconciler.oci.build_context import FILE_MODE, BuildContextEntry
-from reconciler.plan import watches
 from reconciler.plan.releases import running, source_removal
 from reconciler.plan.releases.sync_requests import SyncOptions, identify_manual_changes
+from reconciler.plan.watch import periods
+from reconciler.plan.watch.standbys import make_standby_stop
 from tests.plan.cluster import PlanningCluster
 from tests.releases.model import (
     ADA,
@@ -181,7 +182,7 @@ class BugWorld(World):
     async def _restart_containers(self) -> None:
         for alloc in list(self.state.active_allocs_of_service("web")):
             if alloc.standby:
-                self.submit(watches.make_standby_stop(alloc))
+                self.submit(make_standby_stop(alloc))
                 self.submit(c.SetAllocStatus(alloc=alloc.id, status="stopped", was="stopping"))
             else:
                 self.submit(c.SetAllocStatus(alloc=alloc.id, status="failed", was=alloc.status))
@@ -193,7 +194,7 @@ class BugWorld(World):
         await event
         after = self.find_watch(source)
         require(after is not None and after.id == watch.id, 5, "the watch has ended")
-        end_ms = watches.find_watch_end_ms(self.state, after)
+        end_ms = periods.find_period_ends_ms(self.state, after)["web"]
         require(end_ms > now_ms + WATCH_MS, 5, "the watch passes containers that it has not seen")
 
     async def restore(self, _source: str) -> None:

@@ -349,9 +349,9 @@ class StoryCluster:
 
     @property
     def has_watch(self) -> bool:
-        """True if any watch runs, even one that can no longer roll back."""
+        """True if any watch runs, or may still reopen."""
         deploys = next(iter(self.processes.values())).node.ledger.state.deploys
-        return any(deploy.watch_until_ms or deploy.carried_until_ms for deploy in deploys.values())
+        return any(deploy.watch_until_ms or deploy.awaits_heir for deploy in deploys.values())
 
     @property
     def is_idle(self) -> bool:

@@ -40,11 +40,13 @@ from reconciler.git.sources.source_controller import SourceController
 from reconciler.git.sources.source_sync import SourceSync
 from reconciler.language.read import read_manifest
 from reconciler.node.leadership import LeaderLoopSupervisor
-from reconciler.plan import watches
 from reconciler.plan.releases import status
 from reconciler.plan.releases.history import find_release_history
 from reconciler.plan.releases.running import find_service_difference
 from reconciler.plan.releases.sync_requests import SyncOptions
+from reconciler.plan.watch import handover
+from reconciler.plan.watch.revert_commands import make_revert_commands
+from reconciler.plan.watch.revert_plan import plan_deploy_revert
 from tests.plan.cluster import PlanningCluster
 
 WATCH_MS = 60_000
@@ -209,7 +211,7 @@ class World:
             self.submit(command)
         deploy_id = f"d-{self.submit(admitted.start)}"
         self._build_images(self.state.deploys[deploy_id])
-        for command in watches.review_built_deploy(self.state, self.state.deploys[deploy_id]):
+        for command in handover.review_built_deploy(self.state, self.state.deploys[deploy_id]):
             self.submit(command)
         deploy = self.state.deploys[deploy_id]
         if deploy.outcome != "running":
@@ -429,7 +431,7 @@ class World:
 
     async def interrupt_watch(self, source: str) -> None:
         watch = self.find_watch(source)
-        self.submit(watches.make_early_watch_end(self.state, watch, "no capacity"), WATCH_MS)
+        self.submit(handover.make_early_watch_end(self.state, watch, "no capacity"), WATCH_MS)
         self.update(source, watched=None)
 
     async def fail_watch(self, source: str) -> None:
@@ -441,9 +443,8 @@ class World:
             DeployFailure(reason="500s", service=f"web{_suffix(source)}"),
         )
         was_taken_over = not self.state.services[f"web{_suffix(source)}"].diverged
-        for command in watches.make_revert_commands(
-            self.state, watch, self.state.allocations, failure
-        ):
+        changes = plan_deploy_revert(self.state, watch, self.state.allocations, failure.service)
+        for command in make_revert_commands(self.state, watch, changes, failure):
             index = self.submit(command)
         self._finish(f"d-{index}")
         if self.find_running(source) is None:  # no old container could take over

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 from reconciler.fsm import apply_deploys, deploys_in_backups
 from reconciler.fsm.successfully_deployed_commits import find_unmasked_commits
 from reconciler.git.sources.hotfix_repositories import HotfixRepositories
-from reconciler.plan import watches
 from reconciler.plan.releases import history, rollback_targets, source_removal
+from reconciler.plan.watch import handover, periods
 
 _GATES = "reconciler.git.sources.release_gate_"
 
@@ -47,7 +47,7 @@ def name_stored_commit(patch: pytest.MonkeyPatch) -> None:
 
 
 def end_watch_after_any_commit(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr("reconciler.plan.watches._spares_watch", lambda *_: False)
+    patch.setattr("reconciler.plan.watch.handover._spares_watch", lambda *_: False)
     promote_after_interrupted_watch(patch)
 
 
@@ -126,9 +126,9 @@ def end_hold_by_rename(patch: pytest.MonkeyPatch) -> None:
 
 
 def end_watch_by_restart(patch: pytest.MonkeyPatch) -> None:
-    spares_watch = watches._spares_watch
+    spares_watch = handover._spares_watch
     patch.setattr(
-        watches,
+        handover,
         "_spares_watch",
         lambda state, deploy, *others: (
             deploy.origin.kind != "restart" and spares_watch(state, deploy, *others)
@@ -137,12 +137,12 @@ def end_watch_by_restart(patch: pytest.MonkeyPatch) -> None:
 
 
 def pass_watch_after_reboot(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(watches, "find_watch_end_ms", lambda _, watched, *__: watched.watch_until_ms)
+    patch.setattr(periods, "find_period_ends_ms", lambda _, d, *__: {"web": d.watch_until_ms})
 
 
 def revert_rotated_secret(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(
-        "reconciler.plan.rollout_strategy._keep_rotated_secrets",
+        "reconciler.plan.watch.revert_plan._keep_rotated_secrets",
         lambda _state, _change, revision: revision.secrets,
     )
 
@@ -170,7 +170,7 @@ def table_without_history(patch: pytest.MonkeyPatch) -> None:
 
 
 def table_without_review_of_builds(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(watches, "list_missing_hotfixes", lambda *_: [])
+    patch.setattr(handover, "list_missing_hotfixes", lambda *_: [])
 
 
 MUTANTS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {

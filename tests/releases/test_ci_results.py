@@ -58,11 +58,11 @@ def test_commit_that_fails_in_a_later_watch_gets_no_success_from_its_fix(stack: 
     stack.push("v3", "app")
     result = wait(stack, commit)
     assert result.code
-    assert "blog failed" in result.stderr
+    assert "blog-" in result.stderr
     stack.faults.clear()
     assert wait(stack, stack.push("fix", "app", "blog")).code == 0
     stack.settle()
-    assert read_status(stack, commit) == "error"
+    assert read_status(stack, commit) == "failure"
 
 
 def test_wait_agrees_with_the_source_after_the_later_commit_is_rolled_back(stack: Stack) -> None:

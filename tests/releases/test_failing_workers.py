@@ -66,7 +66,7 @@ def break_worker_in_every_version(stack: Stack) -> None:
         pytest.param("mill deploy --yes", False, marks=soak),
     ],
 )
-def test_crashing_worker_only_keeps_an_emergency_action_from_passing(
+def test_crashing_worker_undoes_no_emergency_action(
     stack: Stack, command: str, was_failing: bool
 ) -> None:
     release(stack, "bug")
@@ -78,9 +78,6 @@ def test_crashing_worker_only_keeps_an_emergency_action_from_passing(
     wanted = stack.list_serving("web")
     stack.settle()
     assert stack.list_serving("web") == wanted
-    watch = stack.reader.get_json("/v1/deploys")["deploys"][0]["watch"]
-    assert watch["result"] == "interrupted"
-    assert "worker keeps failing" in watch["reason"]
     alarms = stack.reader.get_json("/v1/alarms")["alarms"]
     assert "service:worker" in {alarm["id"] for alarm in alarms}
 

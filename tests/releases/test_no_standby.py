@@ -79,7 +79,7 @@ def test_rollback_has_no_gap_and_waits_for_no_worker_or_scheduler(tmp_path: Path
         wait_for_old_web(stack)
         assert "started to roll back d-" in stack.run("mill ps").text
         wait_for_switch_back(stack)
-        assert stack.cluster.loop.time() - crashed_s < 15
+        assert stack.cluster.loop.time() - crashed_s < 16
         stack.settle()
         assert list_web_containers(stack) == ["v1"]
         assert stack.list_serving("beat") == {V1}

@@ -22,7 +22,7 @@ from reconciler.plan.releases.history import Release, find_release_history
 from reconciler.plan.releases.hotfixes import list_hotfixed_workloads
 from reconciler.plan.releases.promotion import find_promotable_commits
 from reconciler.plan.releases.retention import RETAINED_RELEASES
-from reconciler.plan.watches import make_early_watch_end
+from reconciler.plan.watch.handover import make_early_watch_end
 from tests.executor.admission_harness import AdmissionHarness, service_manifest
 from tests.executor.leader.release_shop import ADA, YEAR_MS, Shop, app
 from tests.executor.leader.source_with_secrets import FILES, FROM_FILE

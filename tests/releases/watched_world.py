@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.plan.watches import make_early_watch_end
+from reconciler.plan.watch.handover import make_early_watch_end
 from tests.releases import forge
 from tests.releases.cluster import StoryCluster, running_cluster
 from tests.releases.forge import Files

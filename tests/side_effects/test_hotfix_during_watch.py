@@ -119,9 +119,9 @@ def test_watch_rolls_back_the_other_services_and_keeps_the_hotfix(
     assert list_tags(world) == "v1 v1 v1"
 
 
-def test_hotfix_that_keeps_unwatched_containers_survives_the_rollback(world: World) -> None:
+def test_hotfix_that_keeps_a_workers_containers_survives_the_rollback(world: World) -> None:
     release(world)
-    assert "continues without worker" in hotfix(world, "replicas = 1 → replicas = 2")
+    assert "the watch" not in hotfix(world, "replicas = 1 → replicas = 2")
     crash(world, "web", "v2")
     assert list_tags(world) == "v1 v1 v2"
     assert len(world.cluster.list_versions("worker")) == 2
@@ -185,7 +185,7 @@ def test_watch_beside_a_hotfix_passes_and_leaves_no_old_container(world: World) 
 @pytest.mark.parametrize(
     ("committed", "hotfixed", "reason"),
     [
-        ("api:v2 → api:v2", "web:v2 → web:h1", "service api"),
+        ("api:v2 → api:v2", "web:v2 → web:h1 | worker:v2 → worker:h1", "service api"),
         ("report:v1 → report:v2", "report:v2 → report:h1", "task report"),
         (f'service "worker" → {CACHE}', 'env { → depends_on = ["cache"]; env {', "service cache"),
         ("shop.example → new.example", "api.example → shop.example", "host shop.example.com"),
@@ -200,7 +200,7 @@ def test_watch_ends_if_its_rollback_would_harm_the_hotfix(
         release(world)
     else:
         release(world, committed)
-    output = hotfix(world, "api:v2 → api:h1", hotfixed)
+    output = hotfix(world, "api:v2 → api:h1", *hotfixed.split(" | "))
     assert "ends the watch" in output
     assert f"because it changes {reason}" in output
 

@@ -10,9 +10,9 @@ from msgspec.structs import replace
 
 from reconciler.fsm.state import State
 from reconciler.plan.rejected_secrets import choose_secret_versions
+from reconciler.plan.watch.planner import WATCH_DEFAULTS_FORMAT
 from tests.side_effects.outside import Registry, running_cluster
 from tests.side_effects.world import REPOSITORY, World
-from tests.upgrade.versions import WAY_BACK_FORMAT
 
 pytestmark = pytest.mark.slow
 
@@ -76,7 +76,7 @@ def test_rolled_back_value_reaches_no_deploy_rollback_or_task_until_a_restart(sh
     without_history = replace(shop.state, deploys={})
     (pin,) = choose_secret_versions(shop.state.live_spec("web"), without_history)
     assert pin.version == GOOD
-    assert shop.state.format <= WAY_BACK_FORMAT
+    assert shop.state.format <= WATCH_DEFAULTS_FORMAT  # a watch has reopened
 
     assert shop.admin.read("mill secret get pay.key").strip() == "wrong"
     shop.run("mill restart web")

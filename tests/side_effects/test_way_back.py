@@ -16,6 +16,7 @@ from reconciler.executor.agent.container_runtime_interface import ContainerExit,
 from reconciler.executor.builds.builder import BuildProgress
 from reconciler.executor.rpc.messages import StartRequest
 from reconciler.fsm.codec import decode_log_entry, encode_state_snapshot
+from reconciler.fsm.commands import ResumeDeployWatch
 from reconciler.fsm.images import BuildInputs, BuildReads
 from reconciler.fsm.state import State
 from tests.releases.incident_site import BUSY, HEALTH_PATH_FAILS, running_site
@@ -147,8 +148,8 @@ def merge_quickly(world: World) -> State:
                 container.mark_exited(ContainerExit(1, oom=False))
     world.run("mill git wait quick --watch")
     state = world.cluster.processes[world.cluster.log.leader].node.ledger.state
-    (carried,) = (deploy.carried_watch for deploy in state.deploys.values() if deploy.carried_watch)
-    assert carried.passed == ("back", "jobs")
+    (handover,) = (deploy.handover for deploy in state.deploys.values() if deploy.handover)
+    assert handover.passed == ("back", "jobs")
     return state
 
 
@@ -239,7 +240,10 @@ def replay_in_release(directory: Path, commit: str, cluster, state: State) -> li
 def test_ordinary_work_needs_no_new_format(world: World) -> None:
     state = do_ordinary_work(world)
     commands = [decode_log_entry(entry).command for entry in world.cluster.log.entries]
-    assert [command for command in commands if command.needs > WAY_BACK_FORMAT] == []
+    # A watch reopens only once all nodes can follow that, as those of the last release can.
+    assert {type(command) for command in commands if command.needs > WAY_BACK_FORMAT} <= {
+        ResumeDeployWatch
+    }
     assert state.sent_notifications
     assert any(deploy.watch_passed_ms for deploy in state.deploys.values())
 

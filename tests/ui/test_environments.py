@@ -20,7 +20,8 @@ from reconciler.fsm.state_records import (
     Source,
 )
 from reconciler.language.spec import EnvironmentAlias, encode_canonical_spec, spec_hash
-from reconciler.plan.rollout_strategy import old_allocs_kept_for_revert, plan_deploy_revert
+from reconciler.plan.watch.revert_plan import plan_deploy_revert
+from reconciler.plan.watch.standbys import list_standbys
 from reconciler.versioned_structs import FORMAT
 from tests.api.cluster import running_cluster
 from tests.ui.conftest import sign_in
@@ -89,7 +90,7 @@ async def deploy_and_revert(sample: SampleCluster) -> tuple[str, str]:
     propose = sample.ledger.propose_command
     deploy = await deploy_to_staging(sample, "web-staging", "Cache the count", watch_ms=60_000)
     state = sample.ledger.state
-    standby = {alloc.id for alloc in old_allocs_kept_for_revert(state, state.deploys[deploy])}
+    standby = {alloc.id for alloc in list_standbys(state, state.deploys[deploy])}
     changes = plan_deploy_revert(state, state.deploys[deploy], standby)
     failure = DeployFailure(reason=REASON, service="web-staging", logs=("\x1b[31mKeyError\x1b[0m",))
     revert = f"d-{await propose(c.RevertDeploy(deploy, changes, failure))}"

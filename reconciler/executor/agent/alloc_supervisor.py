@@ -48,6 +48,7 @@ from reconciler.executor.agent.start_request_store import (
 from reconciler.executor.agent.volume_pauses import VolumePauses
 from reconciler.executor.agent.wait_for_open_port import wait_for_open_port
 from reconciler.executor.rpc.messages import AgentReport, AllocReport, StartRequest
+from reconciler.fsm.state_records import FailureKind
 from reconciler.fsm.stop_verdict import EXIT_KILLED
 from reconciler.util.aligned_timers import (
     shorten_to_any_tick,
@@ -181,7 +182,9 @@ class AllocSupervisor:
                 if not _can_retry_on_full_disk(error, attempt, self._make_room):
                     raise
 
-    def restart_locally(self, request: StartRequest, reason: str) -> bool:
+    def restart_locally(
+        self, request: StartRequest, reason: str, kind: FailureKind = "other"
+    ) -> bool:
         """Start a service's allocation again without a leader, and return True if that is allowed.
 
         It must be one that a leader has started on this node and has not stopped.
@@ -206,7 +209,7 @@ class AllocSupervisor:
         if actor is None:
             actor = self._create_actor(alloc, request)
             self._launch(actor)
-        actor.restart(request, reason)
+        actor.restart(request, reason, kind)
         return True
 
     def forget_missing_containers(self, service: str = "") -> None:
@@ -533,6 +536,7 @@ class AllocRunner(msgspec.Struct):
     sync_stop_mark: Callable[[str], Awaitable[None]] | None = None
     dependencies: DependencyGate | None = None
     local_restart_reason: str = ""
+    local_restart_kind: FailureKind | None = None
     is_restart_due: bool = False
     has_container: bool = False
     is_starting: bool = False
@@ -585,13 +589,15 @@ class AllocRunner(msgspec.Struct):
             return
         self.request = request
         self.local_restart_reason = ""
+        self.local_restart_kind = None
         self.is_restart_due = False
         self._changed.set()
 
-    def restart(self, request: StartRequest, reason: str) -> None:
+    def restart(self, request: StartRequest, reason: str, kind: FailureKind) -> None:
         """Replace the container without a new incarnation, which only a leader may number."""
         self.request = request
         self.local_restart_reason = reason
+        self.local_restart_kind = kind
         self.is_restart_due = True
         self.report = self.with_local_restarts(
             AllocReport(alloc=self.alloc, phase="starting", restarts=request.restarts)
@@ -606,6 +612,7 @@ class AllocRunner(msgspec.Struct):
             report,
             local_restarts=self.request.local_restarts,
             local_restart_reason=self.local_restart_reason,
+            local_restart_kind=self.local_restart_kind,
         )
 
     async def run(self) -> None:

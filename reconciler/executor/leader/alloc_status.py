@@ -13,7 +13,7 @@ from typing import Literal, assert_never
 
 from reconciler.executor.rpc.messages import AllocReport
 from reconciler.fsm.apply_allocations import FULL_NODE_NOTE
-from reconciler.fsm.state_records import Allocation, AllocStatus
+from reconciler.fsm.state_records import Allocation, AllocStatus, FailureKind
 from reconciler.language.spec import ServiceSpec, Workload
 from reconciler.language.value_formatting import format_size
 from reconciler.plan.diff import UNCONFINED_SETTING
@@ -295,6 +295,15 @@ def describe_alloc_failure(report: AllocReport, spec: Workload | None = None) ->
     if report.phase == "running":
         return f"unhealthy: {report.detail}"
     return report.error or describe_container_exit(report, spec)
+
+
+def classify_alloc_failure(report: AllocReport) -> FailureKind:
+    """Return the kind of the failure that `describe_alloc_failure` describes."""
+    if report.phase == "running":
+        return "refused" if report.refuses else "probe"
+    if report.error or (report.exit_code is None and not report.oom):
+        return "other"
+    return "exit" if report.exit_code == 0 else "crash"
 
 
 def suggest_longer_probe_timeout(failed: Allocation | AllocReport) -> str:

@@ -19,7 +19,7 @@ from reconciler.plan.data.upgrades import find_first_attempt, list_kept_upgrades
 from reconciler.plan.releases.release_advice import advise_release
 from reconciler.plan.releases.roll_forwards import is_roll_forward
 from reconciler.plan.releases.versions import WorkloadVersion, get_version
-from reconciler.plan.stored_reasons import is_probe_failure
+from reconciler.plan.stored_reasons import fails_probes
 
 
 def advise_on_data(state: State, old: ServiceSpec, old_digest: str) -> Iterator[str]:
@@ -98,7 +98,7 @@ def advise_on_kept_image(
 
 def _has_only_crashed(alloc: Allocation) -> bool:
     """Return True if each start of a replica has failed, even if it was healthy for a moment."""
-    return 0 < alloc.restarts <= alloc.failed_starts and not is_probe_failure(alloc.reason)
+    return 0 < alloc.restarts <= alloc.failed_starts and not fails_probes(alloc)
 
 
 def is_older_image(state: State, service: str, digest: str, other_digest: str) -> bool:

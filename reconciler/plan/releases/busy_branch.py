@@ -47,7 +47,7 @@ def seconds_until_watch_may_be_replaced(state: State, source: Source, now_ms: in
             end_ms = 0
             continue
         if changes_workloads(deploy):
-            period_ms = 0 if deploy.has_default_watch else deploy.watch_period_ms
+            period_ms = max((c.watch_ms for c in deploy.changes if c.has_explicit_watch), default=0)
             is_early = was_interrupted or deploy.started_ms < end_ms
             is_skipped = is_early and running.isdisjoint(passed.commits)
             replaced = replaced | running if is_skipped else set()

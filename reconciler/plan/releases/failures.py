@@ -23,6 +23,7 @@ from reconciler.plan.releases.versions import (
     list_changes,
     list_versions,
 )
+from reconciler.plan.releases.watch_scope import get_origin_of_service
 from reconciler.plan.stored_reasons import find_service_that_made_way
 
 
@@ -90,6 +91,10 @@ class FailureTracker:
             return
         versions = list_versions(self._state, deploy)
         culprit = failure.service
+        if culprit in deploy.inherited:
+            versions = list_versions(
+                self._state, get_origin_of_service(self._state, deploy, culprit)
+            )
         changed = self._list_changed_workloads(deploy) if deploy.secrets else ()
         if changed and culprit not in changed:
             # The failed service only restarted for a secret, so blame the changed workloads.

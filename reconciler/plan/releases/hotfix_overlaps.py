@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable
 from dataclasses import dataclass
+from itertools import chain
 
 from reconciler.fsm.deploy_ids import deploy_order
 from reconciler.fsm.state import State
@@ -47,11 +48,12 @@ class HotfixOverlapTracker:
         for watched in watches if started else ():
             # Before format 13, the end was not recorded.
             end_ms = watched.watch_passed_ms or watched.ended_ms + watched.watch_period_ms
-            if watched.carried_watch:
-                end_ms = watched.carried_watch.ended_ms
-            if watched.watch_until_ms or watched.carried_until_ms or deploy.started_ms < end_ms:
+            if watched.handover:
+                end_ms = watched.handover.ended_ms
+            if watched.watch_until_ms or watched.awaits_heir or deploy.started_ms < end_ms:
                 self._by_watch[watched.id] += started
-        self._by_watch[deploy.id] = list(self.running.values())
+        inherited = (self._by_watch.get(key, ()) for key in {*deploy.inherited.values()})
+        self._by_watch[deploy.id] = [*self.running.values(), *chain.from_iterable(inherited)]
 
     def _update_periods(self, deploy: Deploy, hotfixed: Container[str]) -> list[HotfixPeriod]:
         """End the periods that a deploy ends, and return those that it starts."""

@@ -33,7 +33,8 @@ def describe_killed_version(service: str) -> str:
 
 def _name_deploys(deploys: list[Deploy]) -> str:
     names = list(dict.fromkeys(deploy.origin.commit[:7] or deploy.id for deploy in deploys))
-    return ", ".join(names[-MAX_LISTED_DEPLOYS:])
+    more = len(names) - MAX_LISTED_DEPLOYS
+    return ", ".join(names[-MAX_LISTED_DEPLOYS:]) + (f" and {more} more" if more > 0 else "")
 
 
 def list_migrations_run_by(deploy: Deploy) -> list[str]:

@@ -12,7 +12,6 @@ from reconciler.fsm.successfully_deployed_commits import (
 )
 from reconciler.plan.releases.history import find_release_history
 from reconciler.plan.releases.watch_results import find_watches_of_commits
-from reconciler.plan.releases.watch_scope import list_carried_watches, list_changes_in_watch
 
 
 def find_promotable_commits(state: State, name: str, now_ms: int) -> SuccessfullyDeployedCommits:
@@ -21,23 +20,7 @@ def find_promotable_commits(state: State, name: str, now_ms: int) -> Successfull
     watches = find_watches_of_commits(state, name) if deployed.commits else {}
     unwatched = {commit for commit, watch in watches.items() if watch.result != "passed"}
     unwatched.update(c for c in deployed.commits if _list_masked_services(state, name, c))
-    if deployed.commits and _keeps_watched_services(state, state.sources[name]):
-        unwatched.add(state.sources[name].applied)
     return deployed._replace(commits=tuple(c for c in deployed.commits if c not in unwatched))
-
-
-def _keeps_watched_services(state: State, source: Source) -> bool:
-    """Return True if an earlier commit's default watch still judges services of the running one.
-
-    That watch takes its last probes only after the running commit's own watch has passed.
-    """
-    return any(
-        list_changes_in_watch(state, deploy)
-        for deploy in list_carried_watches(state)
-        if deploy.has_default_watch
-        and deploy.origin.source == source.name
-        and deploy.origin.commit != source.applied
-    )
 
 
 def find_masking_hotfixes(state: State, source: Source, now_ms: int) -> list[str]:

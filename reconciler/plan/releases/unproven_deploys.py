@@ -7,8 +7,12 @@ from collections.abc import Iterator
 
 from reconciler.fsm.deploy_ids import deploy_number, deploy_order
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Deploy, ServiceChange
-from reconciler.plan.releases.watch_scope import is_covered, is_replacement
+from reconciler.fsm.state_records import Deploy
+from reconciler.plan.releases.watch_scope import (
+    find_covered_change,
+    has_passed_early,
+    is_replacement,
+)
 
 
 def iter_unproven_deploys(state: State, service: str, before: str = "") -> Iterator[Deploy]:
@@ -31,7 +35,7 @@ def iter_unproven_deploys(state: State, service: str, before: str = "") -> Itera
         elif deploy.origin.kind in ("restart", "scale"):  # the version stays the same
             if change.watch_ms and deploy.watch_result == "passed":
                 return
-        elif _lacks_pass(deploy, change):
+        elif _lacks_pass(state, deploy, service):
             yield deploy
         else:
             return
@@ -42,24 +46,18 @@ def find_unproven_predecessor(state: State, deploy: Deploy, service: str) -> Dep
     return next(iter_unproven_deploys(state, service, deploy.id), None)
 
 
-def runs_unproven_version(state: State, service: str) -> bool:
-    return any(iter_unproven_deploys(state, service))
-
-
 def list_last_proven_revisions(state: State, service: str) -> list[int]:
     """Return the number of the revision to which a service's unproven versions would go back."""
     changes = [d.find_service_change(service) for d in iter_unproven_deploys(state, service)]
     return [change.from_revision for change in changes[-1:] if change]
 
 
-def _lacks_pass(deploy: Deploy, change: ServiceChange) -> bool:
+def _lacks_pass(state: State, deploy: Deploy, service: str) -> bool:
     """Return True if a watch has not passed, and its deploy still records what it has replaced.
 
     A user's rollback does not count: the version before it is known to be bad.
     """
-    if deploy.origin.kind not in ("git", "manual") or not is_covered(deploy, change):
+    if deploy.origin.kind not in ("git", "manual") or has_passed_early(state, deploy, service):
         return False
-    if deploy.watch_until_ms:
-        return True
-    has_passed = deploy.carried_watch and change.service in deploy.carried_watch.passed
-    return deploy.watch_ended_early and deploy.replaced_versions is not None and not has_passed
+    is_open = deploy.watch_until_ms or (deploy.watch_ended_early and deploy.replaced_versions)
+    return bool(is_open and find_covered_change(state, deploy, service))

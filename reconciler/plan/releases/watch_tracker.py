@@ -11,11 +11,10 @@ from reconciler.fsm.state_records import Deploy
 from reconciler.fsm.statuses import WatchResult
 from reconciler.plan.releases.hotfix_overlaps import HotfixOverlapTracker
 from reconciler.plan.releases.watch_scope import (
-    find_carried_failure,
-    is_carried,
-    is_covered,
+    find_covered_change,
+    has_passed_early,
     is_replacement,
-    is_restored_by_revert,
+    is_running,
 )
 
 
@@ -39,8 +38,9 @@ class CommitWatch(NamedTuple):
             return self.deploy.failure.reason
         if self.result != "interrupted":
             return ""
-        failures = (find_carried_failure(self.deploy, name) for name in self.services)
-        return next((item.reason for item in failures if item), self.deploy.watch_interruption)
+        failures = self.deploy.handover.failures if self.deploy.handover else ()
+        reasons = (item.reason for item in failures if item.service in self.services)
+        return next(reasons, self.deploy.watch_interruption)
 
 
 class MaskedWatch(NamedTuple):
@@ -139,25 +139,21 @@ def _list_replaced_services(deploy: Deploy, owner: str = "") -> list[str]:
 
 def find_service_result(state: State, deploy: Deploy, service: str) -> WatchResult | None:
     """Return the result of a deploy's watch for one service, or None if there is none."""
-    change = deploy.find_service_change(service)
-    if change is None or not is_covered(deploy, change):
+    change = find_covered_change(state, deploy, service)
+    if change is None:
         return None
-    if is_carried(state, deploy, change):
-        # The rest of a default watch only looks out for a failure, and nothing waits for it.
-        is_awaited = not deploy.has_default_watch or is_restored_by_revert(state, deploy)
-        return "running" if is_awaited else None
-    if deploy.carried_watch and service in deploy.carried_watch.passed:
+    if deploy.reverted_by or not deploy.watch_ended_early:
+        return deploy.watch_result
+    if has_passed_early(state, deploy, service):
         return "passed"
-    has_failed = find_carried_failure(deploy, service) is not None
-    if (
-        deploy.has_default_watch
-        and deploy.carried_watch
-        and not (has_failed or deploy.excess_errors)
-    ):
-        return None
-    if deploy.watch_ended_early and not (change.watch_ms or has_failed):
-        return None  # an interrupted watch counts for a worker only if the worker failed
-    return deploy.watch_result
+    if deploy.awaits_heir and is_running(state, change):
+        return "running"
+    has_failed = bool(deploy.watch_interruption)
+    if deploy.handover:
+        has_failed = any(item.service == service for item in deploy.handover.failures)
+    # A default watch that has ended early without a failure counts as none.
+    is_shown = has_failed or deploy.excess_errors or change.has_explicit_watch
+    return "interrupted" if is_shown else None
 
 
 def record_watches(
@@ -166,22 +162,11 @@ def record_watches(
     """Record in `last_watches`, for each service, the deploy whose watch covers its running
     version.
     """
-    for name in _list_replaced_services(deploy, owner):
-        if name in last_watches and _still_applies(state, last_watches[name], deploy, name):
-            continue
+    for name in (*_list_replaced_services(deploy, owner), *deploy.inherited):
         if find_service_result(state, deploy, name):
             last_watches[name] = deploy
-        else:
+        elif deploy.origin.kind != "restart":  # a restart keeps the version
             last_watches.pop(name, None)
-
-
-def _still_applies(state: State, earlier: Deploy, later: Deploy, service: str) -> bool:
-    """Return True if an earlier watch still covers a service that a later deploy replaced."""
-    if later.origin.kind == "restart":  # a restart keeps the version
-        return not any(change.watch_ms for change in later.changes if change.service == service)
-    if failure := find_carried_failure(earlier, service):
-        return failure.at_ms > later.started_ms
-    return any(is_carried(state, earlier, c) for c in earlier.changes if c.service == service)
 
 
 def _combine_watches(state: State, last_watches: dict[str, Deploy]) -> CommitWatch | None:

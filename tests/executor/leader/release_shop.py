@@ -9,7 +9,8 @@ from reconciler.fsm import commands as c
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import DeployFailure, DeployTrigger
 from reconciler.plan.releases.running import find_commit_of_revision, list_differences_from_git
-from reconciler.plan.watches import make_revert_commands
+from reconciler.plan.watch.revert_commands import make_revert_commands
+from reconciler.plan.watch.revert_plan import plan_deploy_revert
 from tests.executor.admission_harness import PINNED, AdmissionHarness, service_manifest
 from tests.executor.leader.source_with_secrets import (
     FILES,
@@ -46,7 +47,8 @@ class Shop(SourceUnderTest):
         state = self.state
         [deploy] = state.deploys_in_post_deploy_watch()
         failure = DeployFailure(reason="500s", service="web")
-        for command in make_revert_commands(state, deploy, state.allocations.keys(), failure):
+        changes = plan_deploy_revert(state, deploy, state.allocations.keys(), "web")
+        for command in make_revert_commands(state, deploy, changes, failure):
             revert = self.harness.cluster.submit(command).active_deploy
         self.harness.cluster.submit(c.ConfirmDeployRoutes(revert))
         self.harness.cluster.submit(c.FinishDeploy(revert))

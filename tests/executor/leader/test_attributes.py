@@ -38,7 +38,7 @@ READ_BY = {
     "service.max_unavailable": "plan/rollout_strategy.py",
     "service.watch": "plan/rollout_strategy.py",
     "service.disposable_paths": "executor/leader/volumes/rescue_advice.py",
-    "service.standby": "plan/standby_choice.py",
+    "service.standby": "plan/watch/planner.py",
     "service.watch_errors": "plan/error_rate_rollback.py",
     "volume.backup": "plan/backups/needs.py",
     "service.pull": "executor/leader/admission/image_resolver.py",

@@ -50,7 +50,7 @@ from reconciler.plan.backups.unprotected_volumes import (
 )
 from reconciler.plan.maintenance import format_maintenance_warning, list_maintenance_modes
 from reconciler.plan.placement_constraints import misplaced_service_warnings
-from reconciler.plan.releases.watch_scope import list_watched_services, list_watched_workers
+from reconciler.plan.releases.watch_scope import list_watched_services
 from reconciler.plan.replica_spread import unspread_service_warnings
 from reconciler.util.containment import list_contained, map_contained
 
@@ -186,7 +186,7 @@ def build_post_deploy_watch_rows(state: State) -> tuple[PostDeployWatchRow, ...]
         PostDeployWatchRow(
             deploy=deploy.id,
             until=responses.format_rfc3339(deploy.watch_until_ms),
-            services=list_watched_services(state, deploy) + list_watched_workers(state, deploy),
+            services=list_watched_services(state, deploy),
             failure=deploy.pending_revert.failure.reason if deploy.pending_revert else UNSET,
         )
         for deploy in state.deploys_in_post_deploy_watch()

@@ -17,7 +17,7 @@ from reconciler.fsm.display_messages import format_stored_reason_for_display
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, DeployTrigger
 from reconciler.plan.releases.change_history import list_unaffected_workloads
-from reconciler.plan.releases.watch_scope import is_covered
+from reconciler.plan.releases.watch_scope import list_covered_changes
 from reconciler.plan.releases.watch_tracker import CommitWatch
 from reconciler.plan.serving import is_healthy_and_released
 from reconciler.versioned_structs import copy_shared_fields
@@ -56,7 +56,7 @@ def build_deploy_record(
         failed_for=failed_service or UNSET,
         build_failed=failed_service in unbuilt or UNSET,
         watched_requests=UNSET if deploy.watched_requests is None else deploy.watched_requests,
-        watch=build_watch_result_row(_get_own_watch(deploy)),
+        watch=build_watch_result_row(_get_own_watch(state, deploy)),
         scaled_to=len(deploy.changes[0].slots)
         if deploy.origin.kind == "scale" and deploy.changes and deploy.changes[0].action == "update"
         else UNSET,
@@ -100,8 +100,8 @@ def _has_healthy_replica(state: State, service: str) -> bool:
     return any(map(is_healthy_and_released, state.active_allocs_of_service(service)))
 
 
-def _get_own_watch(deploy: Deploy) -> CommitWatch | None:
-    services = tuple(c.service for c in deploy.changes if c.watch_ms or is_covered(deploy, c))
+def _get_own_watch(state: State, deploy: Deploy) -> CommitWatch | None:
+    services = tuple(c.service for c in list_covered_changes(state, deploy))
     return CommitWatch(deploy.watch_result, deploy, services) if deploy.watch_result else None
 
 

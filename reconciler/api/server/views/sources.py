@@ -337,13 +337,14 @@ def build_stage_traffic_row(source: Source, commit: str) -> StageTrafficRow | Un
 
 
 def _find_watch_end_ms(state: State, source: Source, live: CommitWatch | None) -> int:
+    handover = live.deploy.handover if live and live.result == "running" else None
     return max(
         (
             deploy.watch_until_ms
             for deploy in state.deploys_in_post_deploy_watch()
             if is_commit_deploy(deploy, source.name) or (live and live.deploy.id == deploy.id)
         ),
-        default=live.deploy.carried_until_ms if live and live.result == "running" else 0,
+        default=handover.until_ms if handover else 0,
     )
 
 

@@ -45,9 +45,9 @@ from reconciler.plan.diff import (
 )
 from reconciler.plan.probe_hosts import keep_restored_probe_host
 from reconciler.plan.releases.image_rebuilds import UNPATCHED_IMAGE, predates_rebuild
-from reconciler.plan.standby_choice import with_recordable_standby
 from reconciler.plan.tasks import DesiredTask
 from reconciler.plan.volumes import data_hidden_by_new_volume_warnings
+from reconciler.plan.watch.planner import with_recordable_standby
 
 
 async def resolve(

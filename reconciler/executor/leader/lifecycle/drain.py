@@ -33,7 +33,7 @@ from reconciler.plan.drain import (
     services_being_deployed,
 )
 from reconciler.plan.serving import may_still_serve
-from reconciler.plan.watches import make_standby_stop
+from reconciler.plan.watch.standbys import make_standby_stop
 from reconciler.util.containment import contain
 
 log = structlog.get_logger()

@@ -32,11 +32,13 @@ from reconciler.plan.error_rate_rollback import (
     merge_response_counts,
 )
 from reconciler.plan.releases.unproven_deploys import find_unproven_predecessor
-from reconciler.plan.releases.watch_scope import list_changes_in_watch
+from reconciler.plan.releases.watch_scope import get_origin_of_service, list_judged_changes
 
 log = structlog.get_logger()
 
 POLL_INTERVAL_S = 1.0
+SUSPECT_POLL_INTERVAL_S = 0.25
+"""While a service's share of errors is above its limit, so that the last one is seen at once."""
 MAX_SERVICES_PER_S = 20
 """A deploy with more routed services is polled less often, because each takes a query per node."""
 QUERY_TIMEOUT_S = 2.0
@@ -63,26 +65,15 @@ def error_rate_limits_for_deploy(
     """Return the deploy's service updates whose HTTP error rate is monitored afterwards, each with
     its limit.
     """
-    specs = (
-        (change, state.specs.get(change.spec_hash))
-        for change in list_changes_in_watch(state, deploy)
-        if change.watch_ms and change.action == "update"
-    )
+    specs = ((c, state.specs.get(c.spec_hash)) for c in list_judged_changes(state, deploy))
     return [(change, get_watch_error_limit(spec)) for change, spec in specs if spec and spec.routes]
 
 
-def _find_switch_time_ms(state: State, watched: Deploy) -> int:
-    """Return when a deploy took over. The end of its watch may have moved since."""
-    return next(
-        (
-            revision.at_ms
-            for change in watched.changes
-            if (service := state.services.get(change.service))
-            for revision in service.revisions
-            if revision.deploy == watched.id
-        ),
-        (watched.watch_until_ms or watched.carried_until_ms) - watched.watch_period_ms,
-    )
+def _find_switch_time_ms(state: State, watched: Deploy, service: str) -> int:
+    """Return when a service's watched version took over."""
+    origin = get_origin_of_service(state, watched, service)
+    revisions = state.services[service].revisions if service in state.services else ()
+    return next((r.at_ms for r in revisions if r.deploy == origin.id), origin.ended_ms)
 
 
 def _list_live_nodes(state: State) -> set[str]:
@@ -111,26 +102,22 @@ class DeployErrorRateMonitor:
         self._query_node = query_node
         self._agents = agents
         self._deploy = deploy
-        self._switch_ms = _find_switch_time_ms(ledger.state, deploy)
         # By service and node, and kept while a node is unresponsive or has restarted.
         self._baselines: dict[str, dict[str, ResponseCounts]] = {}
         self._requests: dict[tuple[str, str], int] = {}
         self._recovered_s: dict[str, float] = {}
+        self._suspects: set[str] = set()
         self.excess_errors = deploy.excess_errors
         self.undecided: dict[str, str] = {}
         self._outages = PlannedOutageTracker()
         self._observer = asyncio.create_task(self._observe_outages())
         self.failure = asyncio.create_task(self._wait_for_failure())
 
-    def resume(self) -> None:
-        """Poll again after a failure that did not count."""
+    def resume(self, recovered: str = "") -> None:
+        """Poll again after a failure, and count only the later responses of `recovered`."""
+        self._recovered_s[recovered] = self._ledger.clock.monotonic()
         if self.failure.done():
             self.failure = asyncio.create_task(self._wait_for_failure())
-
-    def forget_errors(self, service: str) -> None:
-        """Count only a service's later responses, because it has recovered."""
-        self._recovered_s[service] = self._ledger.clock.monotonic()
-        self.resume()
 
     async def count_responses(self, service: str, window_s: int) -> tuple[ResponseCounts, int]:
         """Return a service's responses of the last seconds, and its limit in percent."""
@@ -168,7 +155,9 @@ class DeployErrorRateMonitor:
         """
         while True:
             count = len(error_rate_limits_for_deploy(self._ledger.state, self._deploy))
-            await asyncio.sleep(max(POLL_INTERVAL_S, count / MAX_SERVICES_PER_S))
+            is_suspect = self._suspects and not self.excess_errors
+            interval_s = SUSPECT_POLL_INTERVAL_S if is_suspect else POLL_INTERVAL_S
+            await asyncio.sleep(max(interval_s, count / MAX_SERVICES_PER_S))
             if failure := await self.poll():
                 return failure
 
@@ -204,7 +193,10 @@ class DeployErrorRateMonitor:
         has_outage = self._outages.affects_errors_of(state, change.service, now_s)
         rebooted = self._outages.list_rebooted_nodes(state, self._agents, change.service, now_s)
         reliable = reports.keys() - rebooted
-        if reliable == nodes or 100 * new.errors <= limit.percent * new.requests:
+        self._suspects.discard(change.service)
+        if 100 * new.errors > limit.percent * new.requests:
+            self._suspects.add(change.service)
+        if reliable == nodes or change.service not in self._suspects:
             self.undecided.pop(change.service, None)
         elif reports.keys() == nodes:
             self.undecided[change.service] = "a node's restart kept its errors from being judged"
@@ -222,7 +214,8 @@ class DeployErrorRateMonitor:
             return None
         reason = describe_error_rate_rollback(change.service, new, old, limit.percent)
         # The errors of an unproven version are no excuse, unless its own predecessor had them too.
-        earlier = find_unproven_predecessor(state, self._deploy, change.service)
+        origin = get_origin_of_service(state, self._deploy, change.service)
+        earlier = find_unproven_predecessor(state, origin, change.service)
         if (earlier and not earlier.excess_errors) or exceeds_error_limit(new, old, limit.percent):
             return DeployFailure(reason=reason, service=change.service)
         self.excess_errors = reason
@@ -262,7 +255,8 @@ class DeployErrorRateMonitor:
             for alloc in find_allocs_of_service(state.allocations, change.service)
             if alloc.status != "lost"
         ]
-        baseline_start_ms = self._switch_ms - ERROR_WINDOW_S * 1000
+        switch_ms = _find_switch_time_ms(state, self._deploy, change.service)
+        baseline_start_ms = switch_ms - ERROR_WINDOW_S * 1000
         query = ResponseCountsQuery(
             new_allocs=tuple(
                 alloc.id
@@ -273,7 +267,7 @@ class DeployErrorRateMonitor:
                 and alloc.node in nodes
                 and alloc.node not in rebooted
                 # A deleted service of the same name had these revision numbers too.
-                and not 0 < alloc.ended_ms < self._switch_ms
+                and not 0 < alloc.ended_ms < switch_ms
             ),
             old_allocs=tuple(
                 alloc.id
@@ -281,7 +275,7 @@ class DeployErrorRateMonitor:
                 if alloc.revision == change.from_revision
                 and not 0 < alloc.ended_ms < baseline_start_ms
             ),
-            switch_age_s=max(0, self._ledger.clock.wall_ms() - self._switch_ms) // 1000,
+            switch_age_s=max(0, self._ledger.clock.wall_ms() - switch_ms) // 1000,
             window_s=min(window_s, ERROR_WINDOW_S),
             with_visitors=True,
         )

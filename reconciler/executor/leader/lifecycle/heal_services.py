@@ -21,6 +21,7 @@ from reconciler.executor.leader.agent_connections import AgentConnection, AgentP
 from reconciler.executor.leader.alloc_status import (
     AllocCondition,
     alloc_condition_from_report,
+    classify_alloc_failure,
     describe_alloc_failure,
     is_planned_exit,
     next_alloc_status,
@@ -55,8 +56,10 @@ from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
     ENDED_STATUSES,
     PLANNED_EXIT_REASON,
+    PROGRAM_FAILURES,
     Allocation,
     AllocStatus,
+    FailureKind,
     Node,
     UnhealthyRouting,
 )
@@ -75,16 +78,15 @@ from reconciler.plan.restore_placement import (
     is_production,
     plan_restored_services,
 )
-from reconciler.plan.revert_preparation import awaits_reverted_containers
-from reconciler.plan.rollout_strategy import old_allocs_kept_for_revert
 from reconciler.plan.serving import select_unhealthy_routing
 from reconciler.plan.stop_first import is_leftover, list_leftover_replicas
-from reconciler.plan.stored_reasons import is_program_failure
+from reconciler.plan.stored_reasons import read_failure_kind
 from reconciler.plan.volumes import (
     is_volume_restored_for_running_deploy,
     is_volume_used_by_rolling_back_deploy,
 )
-from reconciler.plan.watches import make_standby_stop
+from reconciler.plan.watch.revert_plan import awaits_reverted_containers
+from reconciler.plan.watch.standbys import list_standbys, make_standby_stop
 from reconciler.plan.worker_failures import was_excused_since_start
 from reconciler.util.asyncio_helpers import completes_within
 from reconciler.util.containment import contain
@@ -333,7 +335,8 @@ class AllocHealingController(msgspec.Struct):
             and report.local_restart_reason
         ):
             # Its node has replaced the container that was healthy.
-            await self._set_status(alloc, "starting", report.local_restart_reason)
+            kind = report.local_restart_kind or read_failure_kind(report.local_restart_reason)
+            await self._set_status(alloc, "starting", report.local_restart_reason, kind=kind)
         elif current == "coming" and report.detail and alloc.status in ("running", "healthy"):
             await self._set_status(alloc, "starting", report.detail)
         elif current == "ended" or (
@@ -376,14 +379,17 @@ class AllocHealingController(msgspec.Struct):
         routing: UnhealthyRouting | None = None,
         *,
         cause: AllocReport | None = None,
+        kind: FailureKind = "other",
     ) -> None:
+        kind = classify_alloc_failure(cause) if cause else kind
         await self.ledger.propose_command(
             c.SetAllocStatus(
                 alloc=alloc.id,
                 status=status,
                 was=alloc.status,
                 reason=reason,
-                is_failure=is_program_failure(reason),
+                is_failure=kind in PROGRAM_FAILURES,
+                failure_kind=kind if reason else None,
                 unhealthy_routing=routing,
                 was_oom_killed=bool(cause and cause.oom),
                 probe_timed_out=bool(cause and cause.probe_timed_out),
@@ -424,6 +430,7 @@ class AllocHealingController(msgspec.Struct):
     ) -> None:
         self._restart_at.pop(alloc.id, None)
         self._unhealthy_since.pop(alloc.id, None)
+        kind = "other" if reason == PLANNED_EXIT_REASON else classify_alloc_failure(report)
         await self.ledger.propose_command(
             c.SetAllocStatus(
                 alloc=alloc.id,
@@ -434,8 +441,9 @@ class AllocHealingController(msgspec.Struct):
                 restarts=alloc.restarts + 1,
                 was_oom_killed=report.oom,
                 probe_timed_out=report.probe_timed_out,
+                failure_kind=kind,
                 # If the container had served, its failure was counted when it left the routes.
-                is_failure=is_program_failure(reason) and not has_served_since_start(alloc),
+                is_failure=kind in PROGRAM_FAILURES and not has_served_since_start(alloc),
                 failed_starts=count_failed_starts(
                     self.ledger.state, alloc, reason, report.since_start_s
                 ),
@@ -515,7 +523,7 @@ class AllocHealingController(msgspec.Struct):
                     else None
                 )
                 for deploy in state.deploys_in_post_deploy_watch() if node_without_standbys else ():
-                    for standby in old_allocs_kept_for_revert(state, deploy):
+                    for standby in list_standbys(state, deploy):
                         if standby.node == node_without_standbys:
                             await self.ledger.propose_command(make_standby_stop(standby))
                             return False

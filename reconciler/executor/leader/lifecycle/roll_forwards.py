@@ -134,16 +134,14 @@ def _build_roll_forward_commands(
     admitted = build_admitted_deploy(
         PlannedDeploy(DeployIntent(origin), planned_state, plan), state
     )
-    # It is no hotfix, which the next commit would keep. A watch would revert to the old image.
+    # It is no hotfix, which the next commit would keep.
     change = replace(
         admitted.start.changes[0],
         owner=new.owner,
         diverged=new.diverged,
         source_spec_hash=new.source_spec_hash,
-        watch_ms=0,
-        watch_without_standby=False,
     )
-    start = replace(admitted.start, changes=(change,), key=pending.key, watched_workers=())
+    start = replace(admitted.start, changes=(change,), key=pending.key)
     return [*build_store_spec_commands(change.spec_hash, spec), start]
 
 

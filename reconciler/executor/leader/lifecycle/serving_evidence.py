@@ -14,7 +14,6 @@ from reconciler.executor.rpc.messages import AllocReport
 from reconciler.fsm.state_records import Allocation, Deploy
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.error_rate_rollback import ResponseCounts, merge_response_counts
-from reconciler.plan.releases.watch_scope import list_watched_services
 from reconciler.plan.serving import (
     ServingVerdict,
     accepts_requests,
@@ -23,6 +22,7 @@ from reconciler.plan.serving import (
     judge_responses,
     judge_stopped_replicas,
 )
+from reconciler.plan.watch.revert_plan import list_replaced_services
 from reconciler.plan.worker_failures import list_replicas
 
 
@@ -34,7 +34,7 @@ class ServingEvidence(msgspec.Struct, frozen=True):
     query_node: QueryNode | None
 
     async def judge_services(self, deploy: Deploy) -> dict[str, ServingVerdict]:
-        names = list_watched_services(self.ledger.state, deploy)
+        names = list_replaced_services(self.ledger.state, deploy)
         return {name: await self._judge(deploy, name) for name in names}
 
     async def _judge(self, deploy: Deploy, service: str) -> ServingVerdict:

@@ -1,4 +1,4 @@
-"""Start the old version of services with `standby = false`, before a watch rolls them back.
+"""Start the old version of services, before a watch rolls them back.
 
 The new containers are standbys of the watched deploy, so they stop with its watch. Each step
 follows from the state and the agents' reports, so a new leader continues the start.
@@ -6,7 +6,7 @@ follows from the state and the agents' reports, so a new leader continues the st
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection
 
 import msgspec
 
@@ -19,21 +19,17 @@ from reconciler.executor.leader.alloc_status import (
 from reconciler.executor.leader.container_start_request import alloc_start_request
 from reconciler.executor.leader.deploy.staged_call_wait import wait_for_staged_calls
 from reconciler.executor.requests import DEFAULT_PULL_BUDGET_MS
-from reconciler.fsm import commands as c
+from reconciler.fsm.commands import ScheduleAlloc, SetAllocStatus
 from reconciler.fsm.state_records import Allocation, Deploy, ServiceChange
 from reconciler.ledger.replicated_state import Ledger
-from reconciler.plan.revert_preparation import (
-    list_down_services,
+from reconciler.plan.watch.revert_plan import RevertPlan, list_down_services
+from reconciler.plan.watch.standbys import (
     list_failed_starts,
     list_started_standbys,
-    place_standbys,
-    without_stopping_allocs,
+    make_standby_stop,
 )
-from reconciler.plan.watches import make_standby_stop
 
 POLL_INTERVAL_S = 1.0
-MAX_WAIT_FOR_ROOM_MS = 30_000
-"""How long the start waits for the capacity of the replaced containers, if they are stopping."""
 
 
 class StandbyStarter(msgspec.Struct, frozen=True):
@@ -43,71 +39,74 @@ class StandbyStarter(msgspec.Struct, frozen=True):
     agents: AgentPool
     new_id: Callable[[str], str]
 
-    async def advance(
-        self, deploy: Deploy, changes: Sequence[ServiceChange], running: Collection[str] = ()
-    ) -> bool:
-        """Take the next step in starting the replicas of `changes`, or wait for a change.
+    def list_suspects(self, deploy: Deploy) -> set[str]:
+        """Return the nodes that are the last choice for the old version."""
+        state = self.ledger.state
+        suspects = set(self.agents.list_silent_nodes())
+        for record in deploy.before:
+            if old := record.find_revision(record.live):
+                suspects |= self.agents.list_last_choices(state.spec_of_revision(old), old.digest)
+            suspects |= {alloc.node for alloc in list_failed_starts(state, deploy, record.name)}
+        return suspects
 
-        Returns True if the revert should switch now: all are healthy, or there is no room for them.
-        A service that is down does not wait for the old versions of those that still serve,
-        which includes the `running`.
+    def is_starting(self, deploy: Deploy, plan: RevertPlan, running: Collection[str]) -> bool:
+        """Return True if the switch must wait. A service that is down does not wait for the old
+        versions of those that still serve, which includes the `running`.
         """
-        assert deploy.pending_revert is not None
+        state = self.ledger.state
+        down = list_down_services(state, deploy, running)
+        awaited = [change for change in plan.first if change.service in down] or plan.first
+        return any(not slot.keep for change in plan.first for slot in change.slots) or not all(
+            self._is_ready(alloc, change)
+            for change in awaited
+            for alloc in list_started_standbys(state, deploy, change.service)
+        )
+
+    def _is_ready(self, alloc: Allocation, change: ServiceChange) -> bool:
+        agent = self.agents.get_if_connected(alloc.node)
+        condition = alloc_condition_from_report(
+            alloc, agent.allocs.get(alloc.id) if agent else None
+        )
+        is_current = alloc.standby_secrets == change.secrets
+        return is_current and condition == "well" and alloc.status == "healthy"
+
+    async def advance(self, deploy: Deploy, plan: RevertPlan) -> None:
+        """Take the next step in starting the plan's first replicas, and wait for a change."""
         state = self.ledger.state
         next_report = self.agents.event_for_next_report
-        suspects = set(self.agents.list_silent_nodes())
-        for change in changes:
-            suspects |= self.agents.list_last_choices(state.specs[change.spec_hash], change.digest)
-            suspects |= {alloc.node for alloc in list_failed_starts(state, deploy, change)}
-        placements = place_standbys(state, deploy, changes, suspects)
-        if placements is None:
-            waited_ms = self.ledger.clock.wall_ms() - deploy.pending_revert.since_ms
-            freed = without_stopping_allocs(state, changes)
-            if waited_ms > MAX_WAIT_FOR_ROOM_MS or place_standbys(freed, deploy, changes) is None:
-                return True
-        for change, slot, node in placements or ():
-            await self.ledger.propose_command(
-                c.ScheduleAlloc(
-                    alloc=self.new_id(change.service),
-                    service=change.service,
-                    node=node,
-                    slot=slot,
-                    standby_for=deploy.id,
-                    secrets=change.secrets,
-                )
-            )
-        started = [(change, list_started_standbys(state, deploy, change)) for change in changes]
+        started = [(c, list_started_standbys(state, deploy, c.service)) for c in plan.first]
         unready = {c.service for c, allocs in started if all(a.status != "healthy" for a in allocs)}
-        awaited = {
-            change.service
-            for change, allocs in started
-            for alloc in allocs
-            if not await self._advance_alloc(alloc, change, unready)
-        }
-        if down := {c.service for c in changes} & {*list_down_services(state, deploy, running)}:
-            awaited &= down
-        if placements == [] and not awaited:
-            return True
+        for change, allocs in started:
+            vacant = sorted({*range(len(change.slots))} - {alloc.slot for alloc in allocs})
+            nodes = [slot.node for slot in change.slots if not (slot.keep or plan.awaits_room)]
+            for slot, node in zip(vacant, nodes, strict=False):
+                await self.ledger.propose_command(
+                    ScheduleAlloc(
+                        alloc=self.new_id(change.service),
+                        service=change.service,
+                        node=node,
+                        slot=slot,
+                        standby_for=deploy.id,
+                        secrets=change.secrets,
+                    )
+                )
+            for alloc in allocs:
+                await self._advance_alloc(alloc, change, unready)
         await self.agents.wait_for_change(state, next_report, POLL_INTERVAL_S)
-        return False
 
     async def _advance_alloc(
         self, alloc: Allocation, change: ServiceChange, unready: set[str]
-    ) -> bool:
-        """Start a standby, unless it depends on an `unready` service, or record its progress.
-        Return True if it can take traffic.
-        """
+    ) -> None:
+        """Start a standby, unless it depends on an `unready` service, or record its progress."""
         state = self.ledger.state
         if alloc.standby_secrets != change.secrets:  # a user has applied a new value meanwhile
             await self.ledger.propose_command(make_standby_stop(alloc))
-            return False
+            return
         agent = self.agents.get_if_connected(alloc.node)
         if agent is None:
-            return False  # the node reconnects, or the allocation is lost and placed again
+            return  # the node reconnects, or the allocation is lost and placed again
         report = agent.allocs.get(alloc.id)
         condition = alloc_condition_from_report(alloc, report)
-        if condition == "well" and alloc.status == "healthy":
-            return True
         spec = state.specs[change.spec_hash]
         deadline_ms = alloc.scheduled_ms + DEFAULT_PULL_BUDGET_MS + spec.health.deadline_ms
         reason = ""
@@ -119,7 +118,7 @@ class StandbyStarter(msgspec.Struct, frozen=True):
             reason = f"could not be started: {fault}"
         if status := "failed" if reason else next_alloc_status(alloc.status, condition):
             await self.ledger.propose_command(
-                c.SetAllocStatus(alloc=alloc.id, status=status, was=alloc.status, reason=reason)
+                SetAllocStatus(alloc=alloc.id, status=status, was=alloc.status, reason=reason)
             )
         elif condition == "unheard" and unready.isdisjoint(spec.depends_on):
             await wait_for_staged_calls(state, self.agents, alloc)
@@ -127,4 +126,3 @@ class StandbyStarter(msgspec.Struct, frozen=True):
             agent.send_start_request_once(
                 alloc.id, alloc.restarts, lambda: alloc_start_request(state, alloc, term)
             )
-        return False

@@ -25,8 +25,9 @@ from reconciler.fsm.codec import MAX_COMMAND_BYTES, LogEntry, encode_log_entry
 from reconciler.fsm.state_records import DeployFailure, DeployTrigger, PinnedSecretVersion, Source
 from reconciler.plan.deploy_plan import InsufficientCapacityError
 from reconciler.plan.diff import RouteConflictError
-from reconciler.plan.rollout_strategy import old_allocs_kept_for_revert, plan_deploy_revert
-from reconciler.plan.watches import review_built_deploy
+from reconciler.plan.watch.handover import review_built_deploy
+from reconciler.plan.watch.revert_plan import plan_deploy_revert
+from reconciler.plan.watch.standbys import list_standbys
 from tests.executor.admission_harness import AdmissionHarness, service_manifest
 from tests.images.build import LayerFile, build_image, build_layer, push_image
 from tests.plan.cluster import GIB, PlanningCluster
@@ -183,7 +184,7 @@ async def test_restart_takes_the_capacity_of_standbys_and_keeps_the_watch(
     for command in review_built_deploy(cluster.state, cluster.state.running_deploys()[0]):
         cluster.submit(command)
     assert cluster.state.deploys[watched.id].watch_result == "running"
-    assert old_allocs_kept_for_revert(cluster.state, watched) == []
+    assert list_standbys(cluster.state, watched) == []
 
 
 async def test_watch_is_ended_only_by_a_related_deploy(harness: AdmissionHarness):
@@ -205,10 +206,7 @@ async def test_watch_is_ended_only_by_a_related_deploy(harness: AdmissionHarness
         ),  # named, but unchanged
         (service_manifest("other", extra='route "old.example" {}'), (api.id,)),
         (service_manifest("other").replace("0.1", "3.5"), (web.id, api.id)),
-        (
-            service_manifest("other").replace("0.1", "3.7"),
-            (),
-        ),  # needs the capacity of the standby allocations
+        (service_manifest("other").replace("0.1", "3.7"), (web.id, api.id)),  # stops the standbys
     )
     for text, spares in rows:
         admitted, started = await harness.admit(text), PlanningCluster(harness.cluster.state)
@@ -218,9 +216,11 @@ async def test_watch_is_ended_only_by_a_related_deploy(harness: AdmissionHarness
             started.submit(command)
         watches = tuple(deploy.id for deploy in started.state.deploys_in_post_deploy_watch())
         assert watches == spares, text
-        is_warned = "ends the watch" in str(started.state.running_deploys()[0].warnings)
+        warnings = str(started.state.running_deploys()[0].warnings)
+        assert ("without its standbys" in warnings) == ("3.7" in text)
+        is_warned = "ends the watch" in warnings
         assert is_warned == (len(spares) < 2)
-    standbys_before = old_allocs_kept_for_revert(harness.cluster.state, api)
+    standbys_before = list_standbys(harness.cluster.state, api)
     assert len(standbys_before) == 3
     harness.cluster.submit(
         c.RevertDeploy(
@@ -228,7 +228,7 @@ async def test_watch_is_ended_only_by_a_related_deploy(harness: AdmissionHarness
         )
     )
     assert harness.cluster.state.deploys_in_post_deploy_watch() == (api,)
-    assert old_allocs_kept_for_revert(harness.cluster.state, api) == standbys_before
+    assert list_standbys(harness.cluster.state, api) == standbys_before
 
 
 async def test_reused_idempotency_key_returns_its_deploy(harness: AdmissionHarness):

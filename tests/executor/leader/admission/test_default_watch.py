@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from reconciler.fsm.state_records import DeployTrigger
 from reconciler.language.spec import ServiceSpec
-from reconciler.plan.default_watch import with_default_watch
+from reconciler.plan.watch.planner import with_watches
 from reconciler.versioned_structs import min_data_format_version_for
 from tests.executor.admission_harness import AdmissionHarness, service_manifest
 
@@ -73,7 +73,7 @@ async def test_exempt_service_that_keeps_its_containers_exempts_nothing(
     tool, web = admitted.start.changes
     assert not web.watch_ms
     built = (replace(tool, action="unchanged"), web)
-    assert with_default_watch(state, DeployTrigger(), built, state.specs)[1].default_watch_ms
+    assert with_watches(state, DeployTrigger(), built, state.specs)[1].default_watch_ms
     spec: ServiceSpec = replace(state.specs[web.spec_hash], preview_alias="web")
     previews = {**state.specs, web.spec_hash: spec}
-    assert with_default_watch(state, DeployTrigger(), built, previews) == built
+    assert not with_watches(state, DeployTrigger(), built, previews)[1].watch_ms

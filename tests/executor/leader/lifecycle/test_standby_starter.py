@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from reconciler.executor.leader.container_start_request import _secret_pins, _service_address
 from reconciler.executor.leader.lifecycle.standby_starter import StandbyStarter
 from reconciler.fsm.state_records import DeployFailure, PendingRevert, PinnedSecretVersion
-from reconciler.plan.rollout_strategy import plan_deploy_revert
+from reconciler.plan.watch.revert_plan import plan_revert
 from tests.executor.leader.reported_release import ReportedRelease
 from tests.plan.watched_release import ALLOCS, DEPLOY, WEB, edit_release
 
@@ -26,10 +26,12 @@ FAULT = {"node-1.fault": "its disk is full"}
 
 def advance(edits):
     release = ReportedRelease(PENDING | edits)
-    changes = plan_deploy_revert(release.state, release.deploy, [])
+    failure = DeployFailure(reason="errors", service="web")
+    plan = plan_revert(release.state, release.deploy, failure, {}, {}, release.clock.wall_ms())
     starter = StandbyStarter(release.ledger, release.agents, lambda name: f"{name}-new")
-    web = [change for change in changes if change.service == "web"]
-    return release, release.run(starter.advance(release.deploy, web))
+    switches = not starter.is_starting(release.deploy, plan, ())
+    release.run(starter.advance(release.deploy, plan))
+    return release, switches
 
 
 @pytest.mark.parametrize(

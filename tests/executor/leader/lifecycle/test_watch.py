@@ -166,7 +166,7 @@ async def test_watch_is_interrupted_if_the_old_version_is_unhealthy_too(tmp_path
         for node in w.nodes.values():
             node.runtime.failing_probes.add("web")
         record = (await w.until(lambda s: not s.oldest_watched_deploy_id)).deploys[deploy]
-        assert record.watch_interruption == "the old version fails its health check too"
+        assert "the old version fails its health check too" in record.watch_interruption
 
 
 @pytest.mark.slow

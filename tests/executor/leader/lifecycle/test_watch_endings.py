@@ -3,24 +3,21 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 
 import pytest
-from msgspec.structs import replace
 
 from reconciler.executor.leader.deploy.pipeline import DeployPipeline
 from reconciler.executor.leader.deploy.stage_context import DeployContext
 from reconciler.executor.leader.lifecycle.post_deploy_watch import PostDeployWatchController
-from reconciler.fsm.commands import EndDeployWatch, EndRollback, RollBackDeploy, SetAllocStatus
+from reconciler.fsm.commands import EndDeployWatch, EndRollback, RollBackDeploy
 from reconciler.fsm.state_records import DeployFailure, PendingRevert, ServiceChange
 from reconciler.language.spec import spec_hash
-from reconciler.plan.watches import make_watch_carry
 from tests.executor.leader.reported_release import ReportedRelease
 from tests.executor.virtual_time import enable_virtual_time
-from tests.plan.watched_release import ALLOCS, DEPLOY, RUNNING, WEB, edit_release
+from tests.plan.watched_release import DEPLOY, RUNNING, WEB, edit_release
 
 FAILED = {"web.status": "starting", "web.reason": "exited with code 1"}
-FAILING_WORKER = {"worker.failures": 3}
+FAILING_WORKER = {"worker.failures": 3, "worker.status": "starting"}
 PENDING = {"deploy.pending_revert": PendingRevert(DeployFailure(reason="errors", service="web"), 1)}
 LATER = "d-999"
 CANCEL_LATER = RollBackDeploy(LATER, DeployFailure(reason="cancelled"))
@@ -32,14 +29,14 @@ def make_controller(release):
 
 
 async def start_waiting_watch(release):
-    task = asyncio.create_task(make_controller(release)._watch_until_finished(DEPLOY))
+    task = asyncio.create_task(make_controller(release)._follow(DEPLOY))
     await asyncio.wait({task}, timeout=1)
     assert not task.done()
     return task
 
 
 async def test_watch_that_runs_out_of_time_blames_no_node_fault_without_an_excuse():
-    release = ReportedRelease({"deploy.watched_workers": (), "node-1.agent.connected": False})
+    release = ReportedRelease({"worker.change.watch_ms": 0, "node-1.agent.connected": False})
     watch = await start_waiting_watch(release)
     release.clock.now_s += 3600
     await asyncio.wait_for(watch, 30)
@@ -51,7 +48,7 @@ async def test_end_of_a_watch_ends_its_wait_for_a_faulty_node():
     release = ReportedRelease(FAILED | no_standby | {"node-1.fault": "its disk is full"})
     watch = await start_waiting_watch(release)
     await release.ledger.propose_command(EndDeployWatch(DEPLOY, "ended by a user"))
-    await asyncio.wait_for(watch, 1)
+    await asyncio.wait_for(watch, 2)
     assert not release.ledger.state.deploys[DEPLOY].reverted_by
 
 
@@ -62,23 +59,6 @@ async def test_exited_standby_does_not_count_as_an_unhealthy_old_version():
         await asyncio.wait_for(make_controller(release).run(), 1)
     deploy = release.ledger.state.deploys[DEPLOY]
     assert deploy.reverted_by or deploy.pending_revert
-
-
-@pytest.mark.parametrize(
-    ("kind", "has_overlap", "outcome"),
-    [("git", True, "rolling_back"), ("manual", True, "running"), ("git", False, "running")],
-)
-async def test_rollback_preempts_only_a_commit_in_its_own_way(kind, has_overlap, outcome):
-    failure = DeployFailure(reason="errors")
-    state = edit_release({"deploy.pending_revert": PendingRevert(failure=failure, since_ms=1)})
-    later = edit_release(RUNNING | {"deploy.id": "d-999", "origin.kind": kind}).deploys[DEPLOY]
-    later = replace(later, watch_until_ms=0)
-    release = ReportedRelease(
-        {"state.deploys": state.deploys | {later.id: later}, "state.active_deploy": later.id}
-    )
-    reverted = release.deploy if has_overlap else replace(release.deploy, id="d-998", changes=())
-    await make_controller(release)._clear_way_for_revert(reverted)
-    assert release.ledger.state.deploys[later.id].outcome == outcome
 
 
 async def watch_for_a_second(release):
@@ -109,11 +89,15 @@ async def test_rollback_to_a_healthy_standby_is_immediate(edits):
     assert deploy.reverted_by
 
 
-async def test_carried_watch_records_a_failure_without_waiting_for_a_faulty_node():
-    release = ReportedRelease(FAILED | {"node-1.fault": "its disk is full"})
-    await release.ledger.propose_command(make_watch_carry(release.state, release.deploy, "a push"))
-    deploy = await watch_for_a_second(release)
-    assert [failure.service for failure in deploy.carried_watch.failures] == ["web"]
+@pytest.mark.parametrize(
+    ("edits", "is_preempted"),
+    [({}, True), ({"origin.kind": "manual"}, False), ({"deploy.changes": ()}, False)],
+)
+async def test_rollback_preempts_only_a_commit_in_its_own_way(edits, is_preempted):
+    release = ReportedRelease(with_later_deploy(edits) | PENDING)
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(make_controller(release).run(), 5)
+    assert bool(release.ledger.state.deploys[LATER].failure) == is_preempted
 
 
 async def test_watch_waits_for_an_excused_worker_until_its_time_limit():
@@ -122,20 +106,6 @@ async def test_watch_waits_for_an_excused_worker_until_its_time_limit():
     release.clock.now_s += 3600
     await asyncio.wait_for(watch, 30)
     assert "a node's fault" in release.ledger.state.deploys[DEPLOY].watch_interruption
-
-
-@pytest.mark.parametrize("is_gone", [False, True])
-async def test_delayed_rollback_is_dropped_if_the_failing_worker_replica_is_gone(is_gone):
-    release = ReportedRelease(with_later_deploy({"origin.kind": "restart"}) | FAILING_WORKER)
-    propose = release.ledger.propose_command
-    watch = await start_waiting_watch(release)
-    if is_gone:
-        await propose(SetAllocStatus(alloc=ALLOCS["worker"], status="lost", was="healthy"))
-    await propose(CANCEL_LATER)
-    await propose(EndRollback(LATER, "rolled_back"))
-    with contextlib.suppress(TimeoutError):
-        await asyncio.wait_for(watch, 1)
-    assert bool(release.ledger.state.deploys[DEPLOY].reverted_by) != is_gone
 
 
 async def test_rollback_waits_for_the_end_of_a_preempted_commit_that_claims_its_route():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 
 import pytest
 
@@ -21,8 +22,9 @@ from reconciler.fsm.state_records import (
     StackRecord,
     WorkerExcuses,
 )
+from reconciler.plan.watch.planner import DEFAULT_WATCH_MS
 from tests.executor.leader.reported_release import ReportedRelease
-from tests.plan.watched_release import ALLOCS, DEPLOY, WATCH_MS, edit_release
+from tests.plan.watched_release import ALLOCS, DEPLOY, edit_release
 
 DB_CRASHED = {"db.status": "starting"}
 DB_LOST = {"db.status": "lost", "db.live": False}
@@ -31,7 +33,7 @@ DB_SILENT = {"node-3.agent.seen_at": 94.0}
 FAULT = {"node-2.fault": "its disk is full"}
 FAILING = {"worker.failures": 3}
 OPEN = ReplicaExcuse()
-ENDED = ReplicaExcuse(ended_ms=50_000, failures=3)
+ENDED = ReplicaExcuse(ended_ms=30_000, failures=3)
 ONLY_WEB = {"deploy.changes": (ServiceChange(service="web", action="update", owner="prod"),)}
 MANUAL = ONLY_WEB | {"state.sources": {}}
 
@@ -95,13 +97,15 @@ def test_service_goes_down_only_with_its_node_and_stays_down_until_it_serves(
         (excused(OPEN), False),
         (excused(ENDED), False),
         (excused(ENDED) | {"worker.failures": 6}, True),
-        ({"origin.kind": "rollback"}, True),
-        ({"origin.kind": "rollback", "deploy.watch_until_ms": 101_000}, False),
+        ({"worker.status": "healthy"}, False),
         ({"deploy.watch_until_ms": 101_000}, True),
     ],
 )
 def test_three_unexcused_failures_fail_the_watch(edits, fails):
-    assert bool(judge(WatchEvidence.find_failed_alloc, FAILING | edits)) == fails
+    assert (
+        bool(judge(WatchEvidence.find_failure, FAILING | {"worker.status": "starting"} | edits))
+        == fails
+    )
 
 
 @pytest.mark.parametrize(
@@ -109,7 +113,7 @@ def test_three_unexcused_failures_fail_the_watch(edits, fails):
     [
         FAULT,
         FAILING,
-        DB_LOST | {"deploy.watched_workers": ()},
+        DB_LOST | {"worker.change.watch_ms": 0},
         excused(OPEN) | FAULT,
         excused(OPEN) | {"node-2.agent.connected": False},
         excused(ENDED) | FAULT | FAILING,
@@ -132,7 +136,7 @@ def test_excuse_begins_with_a_fault_and_its_end_restarts_the_period(
     edits, excuse, down, period_starts_ms
 ):
     (record,) = excused(excuse, *down).values()
-    expected = ExtendDeployWatch(DEPLOY, period_starts_ms + WATCH_MS, record)
+    expected = ExtendDeployWatch(DEPLOY, period_starts_ms + DEFAULT_WATCH_MS, record)
     assert judge(WatchEvidence.make_excuse_update, edits) == expected
 
 
@@ -153,7 +157,9 @@ def test_excuse_begins_with_a_fault_and_its_end_restarts_the_period(
     ],
 )
 def test_watch_passes_only_after_a_whole_period_without_an_excuse(edits, is_observed):
-    assert judge(WatchEvidence.has_observed_workers, edits) == is_observed
+    assert (
+        judge(partial(WatchEvidence.has_observed_workers, names=["worker"]), edits) == is_observed
+    )
 
 
 UNSTARTED = {"worker.started_ms": 0, "node-2.agent.allocs": {}}
@@ -190,16 +196,23 @@ def test_depends_on_is_advised_only_for_a_service_that_the_worker_waited_for(fai
 
 @pytest.mark.parametrize(("passed", "fails"), [(False, True), (True, False), (None, False)])
 def test_final_probe_of_an_unhealthy_worker_counts_only_if_it_fails(passed, fails):
-    release = ReportedRelease({"worker.failures": 2, "worker.report.healthy": False})
+    release = ReportedRelease(
+        {
+            "worker.failures": 2,
+            "worker.status": "running",
+            "worker.reason": "unhealthy: no",
+            "worker.report.healthy": False,
+        }
+    )
     evidence = WatchEvidence(release.ledger, release.agents)
     agent = release.agents["node-2"]
 
     async def answer_probe():
-        probing = asyncio.create_task(evidence.probe_replicas(release.deploy))
+        probing = asyncio.create_task(evidence.probe_replicas(release.deploy, ["worker"]))
         request = await agent.requests.get()
         agent.handle_report(ProbeReport(request.alloc, passed))
         release.agents.wake_report_waiters()
         await probing
 
     release.run(answer_probe())
-    assert bool(evidence.find_failed_alloc(release.state, release.deploy)) == fails
+    assert bool(evidence.find_failure(release.state, release.deploy)) == fails

@@ -20,7 +20,7 @@ from reconciler.executor.rpc.messages import StartRequest
 from reconciler.fsm.events import ClusterEventData
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import PLANNED_EXIT_REASON
-from reconciler.plan.rollout_strategy import find_alloc_failed_after_deploy
+from reconciler.plan.watch.periods import find_alloc_failing_explicit_watch
 from tests.executor.world import (
     ExecutorCluster,
     MemoryRuntime,
@@ -97,7 +97,7 @@ async def test_worker_that_exits_by_design_has_no_alarm_and_no_backoff(
         (alloc,) = w.containers()
 
         def restarted_quietly(state: State) -> bool:
-            assert (alarms(w), find_alloc_failed_after_deploy(state, watched)) == (set(), None)
+            assert (alarms(w), find_alloc_failing_explicit_watch(state, watched)) == (set(), None)
             return state.allocations[alloc].restarts == 6
 
         state = await w.until(restarted_quietly, timeout_s=6 * 4)

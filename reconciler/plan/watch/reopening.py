@@ -1,7 +1,7 @@
-"""Watch an unproven release again after a rollback to it, and go back further if it fails. Pure.
+"""Reopen a watch that its heir has not completed, and decide how far back it may go. Pure.
 
-The release is watched by a carried watch. After a failure, that becomes an ordinary watch again,
-whose rollback undoes all unproven deploys of the failed service at once.
+After its heir's revert, or for a service that it has inherited, a watch goes back past all the
+deploys that have handed their watches on to it. If its heir stays, it can only report a failure.
 """
 
 from __future__ import annotations
@@ -11,87 +11,115 @@ from collections.abc import Iterable, Sequence
 from msgspec.structs import replace
 
 from reconciler.fsm.apply_deploys import list_earlier_undone_deploys
-from reconciler.fsm.commands import EndDeployWatch, ResumeDeployWatch, SetPendingRevert
+from reconciler.fsm.apply_images import images_still_to_build
+from reconciler.fsm.commands import AnyCommand, EndDeployWatch, ResumeDeployWatch, SetPendingRevert
+from reconciler.fsm.deploy_ids import deploy_order
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
-    CarriedWatch,
     Deploy,
     ResumedWatch,
     Service,
     ServiceChange,
     Task,
+    WatchHandover,
 )
 from reconciler.language.spec import TaskSpec, spec_hash
-from reconciler.plan.diff import RouteConflictError, check_route_conflicts
 from reconciler.plan.releases.commit_deploys import list_removed_services
 from reconciler.plan.releases.unproven_deploys import (
     find_unproven_predecessor,
     iter_unproven_deploys,
 )
 from reconciler.plan.releases.versions import get_version
-from reconciler.plan.releases.watch_scope import is_restored_by_revert
-from reconciler.plan.standby_choice import WATCH_DEFAULTS_FORMAT
+from reconciler.plan.releases.watch_scope import (
+    is_replacement,
+    list_deploys_with_heir,
+    list_watched_services,
+)
+from reconciler.plan.spec_commands import build_store_spec_commands
 from reconciler.plan.stateful_services import stops_first_for_data
+from reconciler.plan.watch.handover import can_inherit, is_in_way_of_revert
+from reconciler.plan.watch.planner import WATCH_DEFAULTS_FORMAT
 
 
-def make_repeated_watches(
+def name_heir_of_restored_deploys(
     state: State, failed: Deploy, changes: Iterable[ServiceChange]
-) -> list[SetPendingRevert | EndDeployWatch]:
-    """Return the commands that watch the unproven versions which the revert of `failed` restores.
-
-    They precede the revert. Each of these watches lasts at least as long as that of `failed`.
-    """
+) -> list[EndDeployWatch]:
+    """Return the commands after which the revert of `failed` reopens the unproven watches."""
     undone = [*list_earlier_undone_deploys(state, failed), failed]
-    restored: dict[str, set[str]] = {}
+    restored = {} if undone[1:] else {d.id: d for d in _list_bequeathing_deploys(state, failed)}
     for name in (change.service for change in changes):
         first = next((deploy for deploy in undone if deploy.find_service_change(name)), failed)
-        earlier = find_unproven_predecessor(state, first, name)
-        if earlier and earlier.watch_ended_early:
-            restored.setdefault(earlier.id, set()).add(name)
-    commands: list[SetPendingRevert | EndDeployWatch] = []
-    for deploy_id, names in restored.items():
-        deploy = state.deploys[deploy_id]
-        carried = deploy.carried_watch or CarriedWatch(until_ms=0)
-        failures = tuple(item for item in carried.failures if item.service not in names)
-        if carried.until_ms and failures == carried.failures:
-            continue
-        if deploy.pending_revert:
-            commands.append(SetPendingRevert(deploy_id, None))
-        until_ms = state.time_ms + deploy.watch_period_ms
-        carried = replace(
-            carried, until_ms=until_ms, joins=failed.id, failures=failures, ended_ms=0
-        )
-        commands.append(EndDeployWatch(deploy_id, carried=carried))
+        if earlier := find_unproven_predecessor(state, first, name):
+            restored[earlier.id] = earlier
+    included = {d.id for item in restored.values() for d in _list_release(state, item)[1:]}
+    commands = []
+    for deploy in restored.values():
+        old = deploy.handover or WatchHandover(until_ms=0)
+        handover = replace(old, until_ms=old.until_ms or state.time_ms, heir=failed.id)
+        if deploy.watch_ended_early and deploy.id not in included and handover != old:
+            commands.append(EndDeployWatch(deploy.id, handover=handover))
     return commands
 
 
-def plan_resumed_watch(
-    state: State, deploy: Deploy, failed_service: str
-) -> tuple[ResumeDeployWatch, list[TaskSpec]] | None:
-    """Return the command that lets a carried watch roll back, and the specs to store before it.
+def is_heir_decided(state: State, deploy: Deploy) -> bool:
+    """Return True if a deploy's heir neither runs nor is watched, so that its watch may reopen."""
+    heir = state.deploys.get(deploy.handover.heir) if deploy.handover else None
+    if heir and (heir.watch_until_ms or not (heir.committed or heir.is_finished)):
+        return False
+    # A deploy whose images are built has already looked for the watches in its way.
+    return not any(
+        is_in_way_of_revert(state, other, deploy) and not images_still_to_build(state, other)
+        for other in state.running_deploys()
+        if not other.committed
+    )
 
-    Returns None unless a revert has restored this release, and the last proven one can still run.
-    """
-    if not state.all_nodes_support_format(WATCH_DEFAULTS_FORMAT):
-        return None
-    deploys = list(iter_unproven_deploys(state, failed_service))
-    if deploys[:1] != [deploy] or not is_restored_by_revert(state, deploy):
-        return None
+
+def can_widen_revert(state: State, deploy: Deploy, service: str) -> bool:
+    """Return True if the revert of a deploy must also undo earlier ones to restore a service."""
+    resumed = deploy.resumed_watch
+    is_narrow = resumed is None or (resumed.changes and not resumed.earlier)
+    has_format = state.all_nodes_support_format(WATCH_DEFAULTS_FORMAT)
+    return service in deploy.inherited and bool(is_narrow) and has_format
+
+
+def make_reopening_commands(state: State, deploy: Deploy) -> list[AnyCommand]:
+    """Return the commands that reopen a watch, or that leave it ended for good."""
+    handover = deploy.handover
+    assert handover is not None, "it has awaited its heir"
+    heir = state.deploys.get(handover.heir, deploy)
+    heir_stays = heir is not deploy and heir.committed and not heir.reverted_by
+    unjudged = {*list_watched_services(state, deploy)}
+    if heir_stays:
+        unjudged -= {*heir.inherited, *(c.service for c in heir.changes if is_replacement(c))}
+    if not (unjudged and state.all_nodes_support_format(WATCH_DEFAULTS_FORMAT)):
+        closed = replace(handover, until_ms=0, ended_ms=state.time_ms)
+        return [EndDeployWatch(deploy.id, handover=closed)]
+    deploys = _list_release(state, deploy) if heir.committed else [deploy]
+    if heir_stays or handover.only_reports or (heir is deploy and not deploys[1:]):
+        deploys = []
     names = {c.service for item in deploys for c in item.changes if c.action != "unchanged"}
     steps = list(filter(None, (_plan_step_back(state, deploys, name) for name in sorted(names))))
-    changes = tuple(change for change, _ in steps)
+    tasks, specs = _select_earlier_tasks(state, deploys)
+    watch = ResumedWatch(tuple(item.id for item in deploys[:0:-1]), tuple(c for c, _ in steps))
     services = tuple(record for _, record in steps if record)
-    if all(record.name != failed_service for record in services):
-        return None
-    specs = [state.spec_of_revision(record.revisions[-1]) for record in services]
-    try:
-        check_route_conflicts(specs, state, [change.service for change in changes])
-    except RouteConflictError:
-        return None
-    tasks, task_specs = _select_earlier_tasks(state, deploys)
-    watch = ResumedWatch(tuple(item.id for item in reversed(deploys[1:])), changes)
-    until_ms = state.time_ms + deploy.watch_period_ms
-    return ResumeDeployWatch(deploy.id, until_ms, watch, services, tasks), task_specs
+    until_ms = max(handover.until_ms, state.time_ms)
+    return [
+        *([SetPendingRevert(deploy.id, None)] if deploy.pending_revert else []),
+        *(part for spec in specs for part in build_store_spec_commands(spec_hash(spec), spec)),
+        ResumeDeployWatch(deploy.id, until_ms, watch, services, tasks),
+    ]
+
+
+def _list_release(state: State, deploy: Deploy) -> list[Deploy]:
+    """Return a deploy and all that have handed their watches on to it, the newest first."""
+    deploys = [deploy]
+    for heir in deploys:
+        deploys += _list_bequeathing_deploys(state, heir)
+    return sorted(deploys, key=deploy_order, reverse=True)
+
+
+def _list_bequeathing_deploys(state: State, heir: Deploy) -> list[Deploy]:
+    return [item for item in list_deploys_with_heir(state, heir) if can_inherit(heir, item)]
 
 
 def _plan_step_back(
@@ -104,6 +132,7 @@ def _plan_step_back(
     """
     live = state.live_revision(name)
     version = get_version(state, live) if live else None
+    unproven = {deploy.id for deploy in iter_unproven_deploys(state, name)}
     changes: list[ServiceChange] = []
     record = None
     for deploy in newest_first:
@@ -113,7 +142,7 @@ def _plan_step_back(
         if change.action == "remove":
             if version is not None:
                 break
-        elif changes and deploy in iter_unproven_deploys(state, name):
+        elif changes and deploy.id in unproven:
             pass  # a change of routes between two unproven versions does not end the series
         elif version is None or not version.is_same_at_any_scale(get_version(state, change)):
             break
