@@ -4,8 +4,8 @@ Runs on the leader. Start with `deploy_plan.py`. The package `releases` answers 
 sources and their commits, `access` those about routes and tokens, and `cluster_file` compares the
 cluster's own settings.
 
-The package `data` decides which data a deploy can change or lose, and `watch` how a deploy is judged
-after its switch.
+The package `data` decides which data a deploy can change or lose, and `watch` how a deploy is
+judged after its switch.
 
 | question | module |
 |---|---|
