@@ -257,9 +257,9 @@ def _iter_choices(
             when = "To bring the data back," if has_volume else "Deploy that, and then"
             yield f"{when} run `{keep}`."
         if has_volume and has_database:  # it never expires, and may be a nearly empty one
-            for item in sort_by_size(group)[:MAX_NAMED_FILES]:
-                size = format_approximate_size(item.bytes)
-                yield f"To discard the rescue of {size}, run `mill volume delete {item.id}`."
+            size = format_approximate_size(max(item.bytes for item in group))
+            yield "If it conflicts, that also shows how to discard it."
+            yield f"The largest rescue has {size}."
     if spec and not has_volume and has_database:
         yield _advise_disposal(group, spec)
 

@@ -195,7 +195,8 @@ async def test_user_chooses_among_the_databases_of_several_releases(tmp_path: Pa
         assert (int(offer[1]) > 190, offer[2]) == (True, full)
         await site.keep(full)
         assert read_files(site.directory) == {"a.db": months}
-        assert f"`mill volume delete {empty}`" in site.warnings
+        assert "how to discard it" in site.warnings
+        assert f"mill volume delete {empty}" in "".join((await site.keep("web")).notes)
 
 
 @pytest.mark.parametrize(
