@@ -87,6 +87,11 @@ _NEWER_BACKUP_HINT = "restore it with the version that wrote it, or a newer one"
 Reencrypt = Callable[[str, EncryptedValue], EncryptedText]
 """Encrypts a value with another key. The first argument is the value's associated data."""
 
+MAX_CLUSTER_STATE_BYTES = 64 << 20
+"""The limit of a cluster backup without its repositories, which a restore holds in memory. The live
+state of 20 machines is a few MiB.
+"""
+
 
 class BackupContents(VersionedStruct, frozen=True, kw_only=True, rename={"ui_settings": "pages"}):
     """The fields of the state at `index` that `STATE_FIELDS` marks as carried.

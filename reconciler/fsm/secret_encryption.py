@@ -7,6 +7,7 @@ from typing import Protocol
 
 import msgspec
 from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.kdf.scrypt import Scrypt
 
@@ -101,6 +102,13 @@ def decrypt_file_data(
         return AESGCM(key).decrypt(nonce, sealed, associated_data)
     except InvalidTag:
         return None
+
+
+def make_stream_cipher(key: bytes) -> Callable[[bytes], bytes]:
+    """Return a function that encrypts or decrypts successive chunks with AES-CTR, which detects no
+    change. Use each key for only one stream.
+    """
+    return Cipher(algorithms.AES(key), modes.CTR(bytes(16))).encryptor().update
 
 
 def derive_passphrase_key(passphrase: str, salt: bytes, *, n: int, r: int, p: int) -> bytes:

@@ -10,7 +10,7 @@ import math
 import os
 import socket
 import time
-from collections.abc import Iterable
+from collections.abc import AsyncGenerator, Iterable
 from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial
 from pathlib import Path
@@ -84,7 +84,7 @@ from reconciler.executor.leader.admission.manifest_checks import HostPortChecker
 from reconciler.executor.leader.admission.manifest_parser_pool import ParserPool
 from reconciler.executor.leader.builds import BuildOutputReader
 from reconciler.executor.leader.clock_correction import MajorityClock
-from reconciler.executor.leader.cluster_backup import MAX_PACKS_BYTES, create_backup
+from reconciler.executor.leader.cluster_backup import export_backup
 from reconciler.executor.leader.deploy_warm_up import (
     START_BUILDKIT_RPC,
     DeployWarmUp,
@@ -1113,11 +1113,14 @@ class NodeServer:
         )
         return self.backup_jobs
 
-    async def _create_cluster_backup(self, password: str) -> bytes:
-        state = self.ledger.state
-        packs = await self.repositories.pack_for_backup(state, MAX_PACKS_BYTES)
-        return await asyncio.to_thread(
-            create_backup, state, self.cluster_key, password, os.urandom, packs
+    async def _create_cluster_backup(self, password: str) -> tuple[bytes, AsyncGenerator[bytes]]:
+        return await export_backup(
+            self.ledger.state,
+            self.repositories,
+            self.cluster_key,
+            password,
+            os.urandom,
+            is_for_store=True,
         )
 
     async def _run_edge(self, edge: EdgeController) -> None:

@@ -19,7 +19,6 @@ from reconciler.api.calls.sources import ApproveCommit
 from reconciler.api.calls.volumes import ListVolumes
 from reconciler.api.server.app import CALLS
 from reconciler.api.server.bind import bind
-from reconciler.executor.leader.cluster_backup import MAX_FILE_BYTES
 from reconciler.executor.rpc.messages import MAX_TAIL_LINES
 
 SERVER = Path(server.__file__).parent
@@ -110,7 +109,7 @@ def test_request_has_escaped_parameters_and_is_stale_only_if_its_route_allows_it
 
 
 def test_declared_limits_equal_those_of_the_components_behind_them():
-    assert (logs.MAX_TAIL, backups.MAX_FILE_BYTES) == (MAX_TAIL_LINES, MAX_FILE_BYTES)
+    assert logs.MAX_TAIL == MAX_TAIL_LINES
 
 
 async def test_invalid_body_is_reported_after_scope_and_existence_and_writes_nothing(cluster, api):

@@ -16,7 +16,7 @@ from reconciler.executor.agent.backups import cluster_backups, file_backups
 from reconciler.executor.agent.backups import lineage as backup_lineage
 from reconciler.executor.builds import sandbox
 from reconciler.executor.containerd import oci_runtime_spec
-from reconciler.executor.leader import cluster_backup, control_loops
+from reconciler.executor.leader import control_loops
 from reconciler.executor.rpc import exec_session_frames
 from reconciler.fsm import apply_deploys, apply_placement, apply_source_tags, apply_tasks
 from reconciler.fsm.state_records import PreviewSettings, Source
@@ -63,7 +63,6 @@ PHRASES_BY_PAGE = {
     ],
     "reference/cluster-backups": [
         f"each of the last {cluster_backups.MAX_CLUSTER_BACKUPS} hours",
-        f"up to {cluster_backup.MAX_PACKS_BYTES >> 20} MiB",
     ],
     "reference/defaults": [
         f"for up to {lingering.MAX_REQUEST_MS // 1000} seconds after the switch",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import random
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -12,13 +13,21 @@ import pytest
 from reconciler.alarms.alarm import Alarm
 from reconciler.alarms.inputs import AlarmEvaluationInputs
 from reconciler.alarms.volume_rules import evaluate_backup_alarms
-from reconciler.executor.leader.cluster_backup import MAX_PACKS_BYTES, create_backup, decrypt_backup
+from reconciler.executor.leader.backup_packs import PackFraming
+from reconciler.executor.leader.cluster_backup import (
+    create_backup,
+    decrypt_backup,
+    restore_repositories,
+)
 from reconciler.executor.storage import git_repository_store, hosted_git_repositories
+from reconciler.fsm.backup_contents import MAX_CLUSTER_STATE_BYTES
 from reconciler.git.reader.reader_fork_server import GitForkServer
 from reconciler.versioned_structs import min_data_format_version_for
 from tests.git.damaged_repositories import app, cluster, damage, find_copy
 from tests.git.push_cluster import PushCluster, UserClone, init_clone
 from tests.git.small_cluster import live_service_images
+from tests.upgrade.record import PASSPHRASE as RECORDED_PASSPHRASE
+from tests.upgrade.versions import ROOT
 
 __all__ = ["app", "cluster"]  # the fixtures
 
@@ -42,7 +51,8 @@ async def back_up(cluster: PushCluster) -> bytes:
 
 
 async def list_saved_repositories(cluster: PushCluster) -> list[str]:
-    return list(decrypt_backup(await back_up(cluster), PASSPHRASE).packs)
+    framing = decrypt_backup(await back_up(cluster), PASSPHRASE).framing
+    return list(framing.names if framing else ())
 
 
 async def restore(cluster: PushCluster, backup: bytes) -> httpx.Response:
@@ -95,15 +105,15 @@ async def test_restore_names_a_damaged_repository_and_brings_everything_else_bac
     blog = await init_clone(tmp_path / "blog")
     head = await blog.commit(blog="ok")
     assert (await blog.git("push", cluster.url("blog"), "main"))[0] == 0
-    packs = await cluster.hosts["node-1"].repositories.pack_for_backup(
-        cluster.state, MAX_PACKS_BYTES
-    )
     damage(find_copy(cluster), "flipped file")
     backup = await back_up(cluster)
-    if written == "with the damaged pack":  # as versions up to 0.20.0 did
-        packs["app"] = next(find_copy(cluster).glob("objects/pack/*.pack")).read_bytes()
+    if written == "with the damaged pack":
+        framing = PackFraming(("app", "blog"), os.urandom(32))
         key = cluster.nodes[0].server.api.server_context.backend.cluster_key
-        backup = create_backup(cluster.state, key, PASSPHRASE, os.urandom, packs)
+        backup = create_backup(cluster.state, key, PASSPHRASE, os.urandom, framing)
+        for name in framing.names:
+            (pack,) = find_copy(cluster).parent.glob(f"{name}-*/objects/pack/*.pack")
+            backup += pack.read_bytes() + framing.boundary
 
     response = await restore(replacement, backup)
     assert response.status_code == 200, response.text
@@ -179,7 +189,28 @@ async def test_alarm_lasts_until_a_backup_has_the_repository(
     assert list_alarms(cluster) == []
 
 
+async def test_repository_larger_than_the_state_may_be_is_restored_from_a_followers_file(
+    cluster: PushCluster, app: UserClone, replacement: PushCluster
+) -> None:
+    content = random.Random(1).randbytes(MAX_CLUSTER_STATE_BYTES + 1)
+    await app.git("checkout", "-b", "assets")
+    (app.directory / "large").write_bytes(content)
+    head = await app.commit(web="ok")
+    assert (await app.git("-c", "pack.compression=0", "push", cluster.url("app"), "assets"))[0] == 0
+    backup = (await cluster.client(1).get("/v1/backup", headers=HEADERS)).content
+    assert content[1000:1100] not in backup
+    assert "it ends before git repository app" in (await restore(replacement, backup[:-99])).text
+    assert (await restore(replacement, backup)).json()["warnings"] == []
+    assert head in (await app.git("ls-remote", replacement.url("app")))[1]
+
+
+@pytest.mark.stored_data
 @on_one_node
-async def test_oversized_repository_raises_no_alarm(cluster: PushCluster, app: UserClone) -> None:
-    assert await cluster.hosts["node-1"].repositories.pack_for_backup(cluster.state, 100) == {}
-    assert list_alarms(cluster) == []
+async def test_backup_of_an_earlier_version_restores_its_repositories(cluster: PushCluster) -> None:
+    data = (ROOT / "tests/upgrade/0.22.0/backup").read_bytes()
+    backup = decrypt_backup(data, RECORDED_PASSPHRASE)
+    restored = await restore_repositories(backup, cluster.hosts["node-1"].repositories)
+    assert backup.packs
+    for name in backup.packs:
+        record = restored.contents.repositories[name]
+        assert (record.refs, record.nodes) == (backup.contents.repositories[name].refs, ("node-1",))

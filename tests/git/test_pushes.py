@@ -634,18 +634,6 @@ async def test_sha256_clone_deploys_through_a_repository_of_its_format(
     assert (len(commit), live_service_images(cluster.state)) == (64, {"web": "ok"})
 
 
-async def test_repository_that_does_not_fit_is_left_out_of_a_backup(
-    cluster: PushCluster, app: UserClone
-) -> None:
-    await cluster.add_hosted_source("app")
-    await app.commit(web="ok")
-    code, output = await app.git("push", cluster.url("app"), "main")
-    assert code == 0, output
-    repositories = cluster.hosts["node-1"].repositories
-    packs = await repositories.pack_for_backup(cluster.state, 1 << 20)
-    assert await repositories.pack_for_backup(cluster.state, len(packs["app"]) - 1) == {}
-
-
 @pytest.mark.parametrize("cause", ["slow", "busy"])
 async def test_waiting_push_names_the_deploy_ahead_or_the_missing_capacity(
     cluster: PushCluster, app: UserClone, cause: str

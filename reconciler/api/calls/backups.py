@@ -19,7 +19,8 @@ from reconciler.api.types.volumes import (
 
 PASSPHRASE_HEADER = "mill-passphrase"  # noqa: S105
 """The passphrase is not in the query, because proxies log that."""
-MAX_FILE_BYTES = 64 * 1024 * 1024
+MAX_FILE_BYTES = 4 << 30
+"""An uploaded file is held in memory. A restore from the store streams, and has no limit."""
 _BackupId = Annotated[str, Query("ID or ID prefix of a backup (default: the newest)")]
 
 

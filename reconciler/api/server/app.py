@@ -117,6 +117,7 @@ FORWARD_QUIET_PERIOD_S, FORWARD_DRAIN_TIMEOUT_S = IDLE_CONNECTION_TIMEOUT_S + 0.
 """Before closing, wait until no node has forwarded a request for the quiet period, up to the
 timeout. By then, even a node that does not know the new leader no longer reuses its connections.
 """
+MAX_UNCHECKED_BODY_BYTES = 64 << 20
 EXEC_CLOSE_TIMEOUT_S = 1.0
 """Time allowed for sending the final frame to open exec sessions."""
 
@@ -411,12 +412,15 @@ class ApiApp:
             raise UpgradeRequiredError(
                 "this endpoint requires a WebSocket connection", hint="use: mill exec"
             )
+        max_body_bytes = endpoint.max_body_bytes
+        if token is None:  # only the leader will check it
+            max_body_bytes = min(max_body_bytes, MAX_UNCHECKED_BODY_BYTES)
         return RequestContext(
             self.server_context,
             request,
             token,
             parse_query(endpoint, request),
-            await read_body(request, endpoint.max_body_bytes),
+            await read_body(request, max_body_bytes),
         )
 
     async def _handle_or_forward(self, ctx: RequestContext, endpoint: Endpoint) -> Response:

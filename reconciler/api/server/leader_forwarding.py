@@ -217,6 +217,11 @@ class LeaderForwarder:
             return ClosingStreamingResponse(
                 frames, response.status_code, headers, release=response.aclose
             )
+        if endpoint.download_media_type and "content-length" not in response.headers:
+            frames = self._iter_stream_chunks(response, target_leader, can_resume=False)
+            return ClosingStreamingResponse(
+                frames, response.status_code, headers, release=response.aclose
+            )
         body = bytearray()
         chunks = response.aiter_raw()
         try:
@@ -240,7 +245,7 @@ class LeaderForwarder:
         return Response(bytes(body), response.status_code, headers)
 
     async def _iter_stream_chunks(
-        self, response: httpx.Response, target_leader: str | None
+        self, response: httpx.Response, target_leader: str | None, *, can_resume: bool = True
     ) -> AsyncGenerator[bytes]:
         chunks = response.aiter_raw()
         try:
@@ -253,6 +258,8 @@ class LeaderForwarder:
         except (httpx.HTTPError, TimeoutError) as error:
             # Just end the stream: the client resumes from its last event ID on any node.
             log.warning("forwarded_stream_broke", error=type(error).__name__)
+            if not can_resume:  # a download must not look complete
+                raise
         finally:
             await response.aclose()
 

@@ -12,11 +12,12 @@ import os
 import secrets
 import sys
 from collections.abc import Callable
+from itertools import islice
 from pathlib import Path
 
 import click
 
-from reconciler.api.calls.backups import DownloadClusterBackup
+from reconciler.api.calls.backups import MAX_FILE_BYTES, DownloadClusterBackup
 from reconciler.cli import contexts
 from reconciler.cli.api_requests import run_with_client
 from reconciler.cli.options import MillCommand, pass_settings
@@ -27,8 +28,6 @@ from reconciler.util.sizes import format_approximate_size
 from reconciler.util.text import InvalidTextError, decode_text, normalize_newlines
 
 BACKUP_FILE_MAGIC = b"mill backup 1\n"
-MAX_BACKUP_BYTES = 64 << 20
-"""The largest backup that a cluster accepts."""
 MAX_PASSPHRASE_BYTES = 4096
 _HEADER_LENGTH_BYTES = 4
 
@@ -79,7 +78,7 @@ def back_up_cluster(
     if omitted_repositories:
         warn(
             f"the backup omits the git repositories {', '.join(omitted_repositories)}, which are "
-            "too large or currently unreadable: keep a clone of each",
+            "currently unreadable: keep a clone of each",
             settings,
         )
     if missing_images:
@@ -97,7 +96,7 @@ def read_backup_file(
     settings: CliSettings, file: Path, passphrase_file: Path | None
 ) -> tuple[bytes, list[str]]:
     """Return the contents of a backup file, and the one or two passphrases that may open it."""
-    data = _read_limited_file(file, MAX_BACKUP_BYTES)
+    data = _read_limited_file(file, MAX_FILE_BYTES)
     _parse_backup_header(data)
     return data, _read_passphrases(passphrase_file, settings, new=False)
 
@@ -220,7 +219,9 @@ def _load_backup_key(settings: CliSettings, *, new: bool) -> bytes:
 def _read_limited_file(file: Path, max_bytes: int) -> bytes:
     try:
         with file.open("rb") as stream:
-            data = stream.read(max_bytes + 1)
+            # A read allocates its whole size at once.
+            chunks = iter(lambda: stream.read(min(max_bytes + 1, 1 << 20)), b"")
+            data = b"".join(islice(chunks, (max_bytes >> 20) + 1))
     except OSError as error:
         raise NotFound(f"cannot read {file}: {error.strerror}", hint="check the path") from error
     if len(data) > max_bytes:

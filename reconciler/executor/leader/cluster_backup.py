@@ -7,15 +7,18 @@ are enough to recover from a total loss.
 File format: MAGIC, the header's length (4 bytes, big-endian), the header (plaintext JSON), then
 AES-256-GCM (NIST SP 800-38D) of zlib of msgpack `_BackupPayload`, then the SHA-256 of all preceding
 bytes. The header is the associated data, and the key is scrypt (RFC 7914) of the passphrase. The
-checksum distinguishes a damaged file from a wrong passphrase.
+checksum distinguishes a damaged file from a wrong passphrase. The hosted git repositories follow;
+see `backup_packs.py`.
 """
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import struct
 import zlib
-from collections.abc import Callable, Mapping
+from collections.abc import AsyncGenerator, Callable, Mapping
+from contextlib import aclosing
 from ipaddress import IPv4Address, IPv4Network
 from itertools import count
 
@@ -23,8 +26,12 @@ import msgspec
 from msgspec.structs import replace
 
 from reconciler.errors import Conflict, Unprocessable
+from reconciler.executor.leader.backup_packs import PackFraming, PackReader, write_packs
+from reconciler.executor.storage.git_repository_store import split_into_chunks
+from reconciler.executor.storage.hosted_git_repositories import HostedRepositories
 from reconciler.fsm.apply_restore import restore_conflict_reason
 from reconciler.fsm.backup_contents import (
+    MAX_CLUSTER_STATE_BYTES,
     BackupContents,
     backup_digest,
     decode_backup_contents,
@@ -68,12 +75,8 @@ from reconciler.versioned_structs import (
 )
 
 MAGIC = b"mill backup 1\n"
-MAX_FILE_BYTES = 64 << 20
-"""Limits the memory that a restore uses. The live state of 20 machines is a few MiB."""
 MAX_CONTENTS_BYTES = 256 << 20
 """The limit after decompression, because a small file can expand enormously."""
-MAX_PACKS_BYTES = 44 << 20
-"""The limit for git repositories. The rest of the file is reserved for the cluster's state."""
 MAX_HEADER_BYTES = 64 << 10
 RESTORE_CHUNK_BYTES = 192 << 10
 """The size of one RestoreState chunk: below the limits of a log entry and a transport frame."""
@@ -85,6 +88,7 @@ SCRYPT_N, SCRYPT_R, SCRYPT_P = 1 << 16, 8, 2
 
 _LENGTH_PREFIX = struct.Struct(">I")
 _SHA256_BYTES = 32
+_GCM_TAG_BYTES = 16
 _DAMAGED_HINT = "use another copy of the backup"
 
 RandomBytes = Callable[[int], bytes]
@@ -113,30 +117,36 @@ class ClusterBackupHeader(VersionedStruct, frozen=True, kw_only=True):
     without: tuple[str, ...] = ignorable_by_older_nodes(())
     receipts: str = ignorable_by_older_nodes("")
     without_image: tuple[str, ...] = ignorable_by_older_nodes(())
+    sealed_bytes: int = added_in_format(23, 0)
+    """The size of the encrypted payload, if repositories follow the checksum."""
 
 
 class _BackupPayload(VersionedStruct, frozen=True):
-    """The encrypted part of a cluster backup file: the backup key, the cluster's state and its git
-    repositories.
+    """The encrypted part of a cluster backup file: the backup key and the cluster's state.
 
-    `packs` holds a git pack of each repository's branches and tags.
+    Before 0.23.0, `packs` held a git pack of each repository's branches and tags.
     """
 
     key: bytes
     contents: bytes
     packs: dict[str, bytes] = added_in_format(4, {})
+    framing: PackFraming | None = added_in_format(23, None)
 
 
 class DecryptedBackup(msgspec.Struct, frozen=True):
     """A backup decrypted with its passphrase. Its secrets are still encrypted with `key`.
 
-    `empty_repositories` had commits that this backup cannot bring back.
+    `empty_repositories` had commits that this backup cannot bring back. `read_all` yields the whole
+    backup, whose repositories begin at `state_bytes`.
     """
 
     key: bytes
     contents: BackupContents
     packs: dict[str, bytes] = {}
     empty_repositories: tuple[str, ...] = ()
+    framing: PackFraming | None = None
+    state_bytes: int = 0
+    read_all: Callable[[], AsyncGenerator[bytes]] = lambda: split_into_chunks(b"")
 
 
 def check_passphrase(passphrase: str) -> None:
@@ -153,26 +163,49 @@ def check_passphrase(passphrase: str) -> None:
         )
 
 
+async def export_backup(
+    state: State,
+    repositories: HostedRepositories | None,
+    cluster_key: bytes,
+    passphrase: str,
+    random: RandomBytes,
+    *,
+    is_for_store: bool = False,
+) -> tuple[bytes, AsyncGenerator[bytes]]:
+    """Return a backup's state, and the repositories that follow it."""
+    names = await repositories.list_intact(state) if repositories else ()
+    framing = PackFraming(names, random(KEY_BYTES), b"" if is_for_store else random(KEY_BYTES))
+
+    def export(name: str) -> AsyncGenerator[bytes]:
+        assert repositories is not None, "it has listed the name"
+        return repositories.export(state.repositories[name])
+
+    data = await asyncio.to_thread(
+        create_backup, state, cluster_key, passphrase, random, framing if names else None
+    )
+    return data, write_packs(framing, export)
+
+
 def create_backup(
     state: State,
     cluster_key: bytes,
     passphrase: str,
     random: RandomBytes,
-    packs: Mapping[str, bytes] | None = None,
+    framing: PackFraming | None = None,
 ) -> bytes:
-    """Return the contents of a backup file. This takes about one second of CPU time.
+    """Return the start of a backup file. This takes about one second of CPU time.
 
-    `packs` holds the git repositories hosted by the cluster; one without a pack is restored empty.
+    `framing` names the hosted git repositories that follow; any other is restored empty.
     Raises DecryptionError if a secret cannot be decrypted.
     """
     check_passphrase(passphrase)
     backup_key = random(KEY_BYTES)
-    packs = packs or {}
+    names = framing.names if framing else ()
     backup_contents = extract_backup_contents(state)
     without = tuple(
         name
         for name, repository in backup_contents.repositories.items()
-        if repository.refs and name not in packs
+        if repository.refs and name not in names
     )
     backup_contents = _reencrypt_secrets(
         replace(
@@ -186,6 +219,8 @@ def create_backup(
         backup_key,
         random,
     )
+    payload = _BackupPayload(backup_key, encode_backup_contents(backup_contents), framing=framing)
+    packed = zlib.compress(msgspec.msgpack.encode(payload))
     header = ClusterBackupHeader(
         cluster=state.cluster,
         index=state.index,
@@ -198,23 +233,15 @@ def create_backup(
         without=without,
         receipts=latest_receipt_chain_hash(state.receipts),
         without_image=tuple(workloads_whose_image_has_no_backup(state)),
-    )
-    plain = msgspec.msgpack.encode(
-        _BackupPayload(
-            backup_key,
-            encode_backup_contents(backup_contents),
-            {name: pack for name, pack in packs.items() if name in backup_contents.repositories},
-        )
+        sealed_bytes=len(packed) + _GCM_TAG_BYTES if framing else 0,
     )
     header_json = msgspec.json.encode(header)
     prefix = MAGIC + _LENGTH_PREFIX.pack(len(header_json)) + header_json
-    sealed = encrypt_file_data(
-        _derive_key(passphrase, header), header.nonce, prefix, zlib.compress(plain)
-    )
-    if len(prefix) + len(sealed) + _SHA256_BYTES > MAX_FILE_BYTES:
+    sealed = encrypt_file_data(_derive_key(passphrase, header), header.nonce, prefix, packed)
+    if len(prefix) + len(sealed) + _SHA256_BYTES > MAX_CLUSTER_STATE_BYTES:
         raise Conflict(
             f"cannot create the backup: {len(sealed) >> 20} MiB exceeds the limit of "
-            f"{MAX_FILE_BYTES >> 20} MiB",
+            f"{MAX_CLUSTER_STATE_BYTES >> 20} MiB",
             hint="keep large content out of manifests and secrets",
         )
     return prefix + sealed + hashlib.sha256(prefix + sealed).digest()
@@ -224,12 +251,12 @@ def decrypt_backup(data: bytes, passphrase: str) -> DecryptedBackup:
     """Verify and decrypt a backup. Raises Unprocessable if it is damaged or the passphrase is
     wrong.
     """
-    header, payload_offset = _verify_and_parse_header(data)
+    header, payload_offset, end = _verify_and_parse_header(data)
     packed = decrypt_file_data(
         _derive_key(passphrase, header),
         header.nonce,
         data[:payload_offset],
-        data[payload_offset:-_SHA256_BYTES],
+        data[payload_offset:end],
     )
     if packed is None:
         raise Unprocessable(
@@ -247,12 +274,33 @@ def decrypt_backup(data: bytes, passphrase: str) -> DecryptedBackup:
             hint="restore it with the version that wrote it, or use another backup file",
         ) from error
     contents = decode_backup_contents(sealed.contents)
-    return DecryptedBackup(sealed.key, contents, sealed.packs, header.without)
+    return DecryptedBackup(
+        sealed.key,
+        contents,
+        sealed.packs,
+        header.without,
+        sealed.framing,
+        end + _SHA256_BYTES,
+        lambda: split_into_chunks(data),
+    )
 
 
-def assign_nodes_to_restored_repositories(
-    backup: DecryptedBackup, nodes: Mapping[str, tuple[str, ...]]
+async def restore_repositories(
+    backup: DecryptedBackup, repositories: HostedRepositories
 ) -> DecryptedBackup:
+    """Store a backup's git repositories on this cluster's nodes, and record that in the backup."""
+    nodes = {}
+    async with aclosing(backup.read_all()) as chunks:
+        framing = backup.framing or PackFraming((), b"")
+        reader = PackReader(framing, chunks, backup.state_bytes)
+        for name in (*backup.packs, *framing.names):
+            pack = split_into_chunks(backup.packs[name]) if backup.packs else reader.read(name)
+            if repository := backup.contents.repositories.get(name):
+                nodes[name] = await repositories.restore_from_pack(repository, pack)
+    return _assign_nodes(backup, nodes)
+
+
+def _assign_nodes(backup: DecryptedBackup, nodes: Mapping[str, tuple[str, ...]]) -> DecryptedBackup:
     """Return a copy of the backup that records which nodes now store each git repository.
 
     `nodes` maps repository names to node names. A repository that no node stores becomes empty.
@@ -370,34 +418,32 @@ def _rename_tokens(tokens: Mapping[str, Token], state: State) -> dict[str, Token
     return {token.id: token for token in renamed}
 
 
-def _verify_and_parse_header(data: bytes) -> tuple[ClusterBackupHeader, int]:
-    """Verify the file's checksum, and return its header and the offset of the encrypted payload."""
+def _verify_and_parse_header(data: bytes) -> tuple[ClusterBackupHeader, int, int]:
+    """Verify the file's checksum, and return its header and the bounds of the encrypted payload."""
     if not data.startswith(MAGIC):
         raise Unprocessable(
             "the file is not a cluster backup", hint="create one with: mill backup FILE"
         )
-    if len(data) > MAX_FILE_BYTES:
-        raise Unprocessable(
-            f"the backup is too large: {len(data) >> 20} MiB",
-            hint=f"use a backup of at most {MAX_FILE_BYTES >> 20} MiB",
-        )
     body = len(MAGIC) + _LENGTH_PREFIX.size
-    if (
-        len(data) < body + _SHA256_BYTES
-        or hashlib.sha256(data[:-_SHA256_BYTES]).digest() != data[-_SHA256_BYTES:]
-    ):
-        raise Unprocessable(
-            "the backup is damaged: its checksum does not match", hint=_DAMAGED_HINT
-        )
-    (length,) = _LENGTH_PREFIX.unpack_from(data, len(MAGIC))
+    length = int.from_bytes(data[len(MAGIC) : body])
     if length > MAX_HEADER_BYTES:
-        raise Unprocessable("the backup's header is too long", hint=_DAMAGED_HINT)
+        raise Unprocessable("the backup is damaged: its header is too long", hint=_DAMAGED_HINT)
     try:
         header = msgspec.json.decode(data[body : body + length], type=ClusterBackupHeader)
     except DECODE_ERRORS as error:
         raise Unprocessable(
-            f"cannot read the backup's header: {error}", hint=_DAMAGED_HINT
+            f"the backup is damaged: cannot read its header: {error}", hint=_DAMAGED_HINT
         ) from error
+    end = body + length + header.sealed_bytes if header.sealed_bytes else len(data) - _SHA256_BYTES
+    if end > MAX_CLUSTER_STATE_BYTES:
+        raise Unprocessable(
+            f"the backup is too large: its state has {end >> 20} MiB",
+            hint=f"use a backup with at most {MAX_CLUSTER_STATE_BYTES >> 20} MiB of state",
+        )
+    if hashlib.sha256(data[:end]).digest() != data[end : end + _SHA256_BYTES]:
+        raise Unprocessable(
+            "the backup is damaged: its checksum does not match", hint=_DAMAGED_HINT
+        )
     # Accept only known scrypt parameters, or a crafted file could exhaust the node's memory.
     if (
         (header.n, header.r, header.p) != (SCRYPT_N, SCRYPT_R, SCRYPT_P)
@@ -408,7 +454,7 @@ def _verify_and_parse_header(data: bytes) -> tuple[ClusterBackupHeader, int]:
             "the backup uses an encryption format that this version does not support",
             hint="restore it with the version that wrote it, or a newer one",
         )
-    return header, body + length
+    return header, body + length, end
 
 
 def _derive_key(passphrase: str, header: ClusterBackupHeader) -> bytes:

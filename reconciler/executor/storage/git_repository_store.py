@@ -35,7 +35,7 @@ log = structlog.get_logger()
 
 PACK_CHUNK_BYTES = 256 << 10
 MAX_PACK_BYTES = 2 << 30
-"""The limit on the data from one push or one transfer between nodes."""
+"""The limit on the data from one push."""
 MAX_PACK_FILES, REPACK_INTERVAL_S = 20, 86_400.0
 """Repack when there are more packs than this, because they slow git down, and once a day to drop
 the objects of rejected pushes.
@@ -276,7 +276,6 @@ class RepositoryStore(msgspec.Struct):
                 "index-pack",
                 "--stdin",
                 "--fix-thin",
-                f"--max-input-size={MAX_PACK_BYTES}",
                 stderr=asyncio.subprocess.PIPE,
             ) as process,
             aclosing(chunks),
@@ -309,7 +308,7 @@ class RepositoryStore(msgspec.Struct):
             raise
         await self._sync_pack_names(repository)
 
-    async def verify_pack(self, repository: HostedRepository, pack: bytes) -> None:
+    async def verify_pack(self, repository: HostedRepository, pack: AsyncGenerator[bytes]) -> None:
         """Import a pack of all the repository's refs into a temporary repository, as a restore
         would. Raises the errors of `import_pack`.
         """
@@ -321,7 +320,7 @@ class RepositoryStore(msgspec.Struct):
             scratch.git_dir(repository).mkdir()
             await _init_repository(scratch.git_dir(repository), repository)
             tips = [ref.at for ref in repository.refs]
-            await scratch.import_pack(repository, tips, split_into_chunks(pack))
+            await scratch.import_pack(repository, tips, pack)
         finally:
             await asyncio.to_thread(shutil.rmtree, scratch.base_dir, ignore_errors=True)
 

@@ -25,11 +25,7 @@ import structlog
 from reconciler.errors import MillError, NotFound, Unavailable
 from reconciler.executor.rpc.peer_client import PeerClient, RpcHandlers, RpcMethod
 from reconciler.executor.storage.disk_space_guard import PushRejectedError
-from reconciler.executor.storage.git_repository_store import (
-    GitCommandError,
-    RepositoryStore,
-    split_into_chunks,
-)
+from reconciler.executor.storage.git_repository_store import GitCommandError, RepositoryStore
 from reconciler.executor.storage.image_and_repository_replication import (
     ReplicationLoopBase,
     ReplicationStatus,
@@ -236,73 +232,59 @@ class HostedRepositories(msgspec.Struct, frozen=True):
         )
         await wait_until_applied(self.ledger, index)
 
-    async def pack_for_backup(self, state: State, max_bytes: int) -> dict[str, bytes]:
-        """Return one complete pack per repository, as of `state`, for a backup.
+    async def list_intact(self, state: State) -> tuple[str, ...]:
+        """Return the repositories with commits that a backup of `state` can `export`.
 
-        A repository is skipped if it does not fit in `max_bytes`, or if no node provides an intact
-        copy. The second case is recorded for an alarm.
+        One of which no node provides an intact copy is left out, and recorded for an alarm.
         """
-        packs: dict[str, bytes] = {}
-        # Those without a source come last, so that they displace none that is in use.
-        for name, repository in sorted(
-            state.repositories.items(), key=lambda item: (item[1].unfollowed_ms > 0, item[0])
-        ):
+        names = []
+        for name, repository in sorted(state.repositories.items()):
             if not repository.refs:
                 continue
-            remaining_bytes = max_bytes - sum(map(len, packs.values()))
             try:
-                packs[name] = await self._export_or_repair(repository, remaining_bytes)
+                await self._verify_or_repair(repository)
+                names.append(name)
             except MillError as error:
                 log.warning("repository_not_backed_up", repository=name, reason=str(error))
                 if isinstance(error, _UNUSABLE_COPY_ERRORS):
                     await self._record_backup_result(name, lacks_intact_copy=True)
-        return packs
+        return tuple(names)
 
-    async def _export_or_repair(self, repository: HostedRepository, max_bytes: int) -> bytes:
-        """Export a repository. If the local copy is unusable, repair it and export it again."""
+    def export(self, repository: HostedRepository) -> AsyncGenerator[bytes]:
+        """Yield a complete pack of the local copy of a repository."""
+        return self.store.export_pack(repository, [ref.at for ref in repository.refs], ())
+
+    async def _verify_or_repair(self, repository: HostedRepository) -> None:
         with suppress(*_UNUSABLE_COPY_ERRORS):
-            return await self._export_verified_pack(repository, max_bytes)
+            await self._verify_export(repository)
+            return
         # The failure is newer than the last verification, and the next backup may be a day away.
         self._verifications.pop(self.store.git_dir(repository), None)
         await self.repair(self.get_record(repository.name))
-        return await self._export_verified_pack(repository, max_bytes)
+        await self._verify_export(repository)
 
-    async def _export_verified_pack(self, repository: HostedRepository, max_bytes: int) -> bytes:
-        """Return a repository's pack. Raises `GitCommandError` if the pack is damaged.
+    async def _verify_export(self, repository: HostedRepository) -> None:
+        """Raise `GitCommandError` if a repository's pack is damaged.
 
-        A pack that cannot be verified, as on a full disk, is returned too. A restore verifies it.
+        A pack that cannot be verified, as on a full disk, passes too. A restore verifies it.
         """
-        pack = await self._export_pack(repository, max_bytes)
-        git_dir = self.store.git_dir(repository)
-        digest = (await asyncio.to_thread(hashlib.sha256, pack)).digest()
-        if digest != self._verified_pack_digests.get(git_dir):
+        git_dir = await self.ensure_up_to_date(repository.name)
+        checksum = hashlib.sha256()
+        async with aclosing(self.export(repository)) as chunks:
+            async for chunk in chunks:
+                checksum.update(chunk)
+        if checksum.digest() != self._verified_pack_digests.get(git_dir):
             try:
-                await self.store.verify_pack(repository, pack)
+                await self.store.verify_pack(repository, self.export(repository))
             except (MillError, OSError) as error:
                 if isinstance(error, GitCommandError) and error.is_damage:
                     raise
                 log.warning(
                     "repository_not_verified", repository=repository.name, reason=str(error)
                 )
-                return pack
-            self._verified_pack_digests[git_dir] = digest
+                return
+            self._verified_pack_digests[git_dir] = checksum.digest()
         await self._record_backup_result(repository.name, lacks_intact_copy=False)
-        return pack
-
-    async def _export_pack(self, repository: HostedRepository, max_bytes: int) -> bytes:
-        await self.ensure_up_to_date(repository.name)
-        pack = bytearray()
-        async with aclosing(
-            self.store.export_pack(repository, [ref.at for ref in repository.refs], ())
-        ) as chunks:
-            async for chunk in chunks:
-                pack += chunk
-                if len(pack) > max_bytes:
-                    raise PushRejectedError(
-                        "cannot back up the git repository: it exceeds the limit of "
-                        f"{max_bytes >> 20} MiB left in the cluster backup"
-                    )
-        return bytes(pack)
 
     async def _record_backup_result(self, name: str, *, lacks_intact_copy: bool) -> None:
         repository = self.ledger.state.repositories.get(name)
@@ -319,7 +301,9 @@ class HostedRepositories(msgspec.Struct, frozen=True):
                 )
             )
 
-    async def restore_from_pack(self, repository: HostedRepository, pack: bytes) -> tuple[str, ...]:
+    async def restore_from_pack(
+        self, repository: HostedRepository, pack: AsyncGenerator[bytes]
+    ) -> tuple[str, ...]:
         """Restore a repository from a backup's pack, replicate it, and return the nodes that have
         it. If the pack is damaged, no node has it.
         """
@@ -327,7 +311,7 @@ class HostedRepositories(msgspec.Struct, frozen=True):
         async with self.store.open_locked(repository):
             try:
                 if await self.store.find_missing_objects(repository, objects):
-                    await self.store.import_pack(repository, objects, split_into_chunks(pack))
+                    await self.store.import_pack(repository, objects, pack)
             except GitCommandError as error:
                 if not error.is_damage:
                     raise

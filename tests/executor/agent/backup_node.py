@@ -20,6 +20,7 @@ from reconciler.executor.rpc.messages import (
     VolumeBackupRequest,
     VolumeRestoreRequest,
 )
+from reconciler.executor.storage.git_repository_store import split_into_chunks
 from reconciler.fsm.secret_encryption import encrypt_secret_value
 from tests.executor.stores import init_repository
 from tests.executor.world import MemoryRuntime
@@ -92,6 +93,7 @@ class BackupTestNode:
         self.location, self.key = str(self.store), ""
         self.runtime = MemoryRuntime()
         self.export_cluster = lambda password: b"all of the cluster under " + password.encode()
+        self.packs = b""
         self.containers = FakeVolumeContainers()
         self.containers.may_finish.set()
         self.start()
@@ -101,8 +103,8 @@ class BackupTestNode:
         restoring = VolumeRestorer(self.runtime, self.containers, self.volumes)
         restoring.clear_staging()
 
-        async def dump_cluster(password: str) -> bytes:
-            return self.export_cluster(password)
+        async def dump_cluster(password: str) -> tuple[bytes, AsyncGenerator[bytes]]:
+            return self.export_cluster(password), split_into_chunks(self.packs)
 
         no_images = ImageBackups(
             cast("Any", None), self.state_dir / "blobs", self.state_dir / "images"

@@ -534,3 +534,20 @@ exec {shutil.which("restic")} "$@"
     assert "its first pass missed some files" in (await node.back_up("two")).error
     assert (await node.restore("three")).snapshot == good.snapshot
     assert describe_volume(node.volumes / "db.three") == describe_volume(node.volumes / "db.1")
+
+
+@pytest.mark.slow
+async def test_cluster_backups_share_their_repositories_which_are_fetched_only_on_request(
+    node: BackupTestNode,
+) -> None:
+    node.packs = os.urandom(20 << 20)
+    place = node.backup_location("cluster")
+    for job in ("one", "second"):
+        node.export_cluster = lambda _, job=job: job.encode()
+        saved = await node.run_job(ClusterBackupRequest(term=1, job=job, place=place, line="a"))
+    stored_bytes = sum(path.stat().st_size for path in node.store.glob("cluster/data/*/*"))
+    assert stored_bytes < 1.5 * len(node.packs)
+    fetch = FetchClusterBackupRequest(term=1, job="fetch", place=place)
+    whole = replace(fetch, snapshot=saved.snapshot, is_whole=True)
+    for request, expected in ((fetch, b"second"), (whole, b"second" + node.packs)):
+        assert b"".join([item.data async for item in node.jobs.stream_reports(request)]) == expected

@@ -206,7 +206,7 @@ def test_unusable_header_is_rejected_despite_a_valid_checksum(backup_bytes: byte
     fields, _ = json.JSONDecoder().raw_decode(backup_bytes[len(MAGIC) + 4 :].decode("latin-1"))
     for header, message in (
         (fields | {"cluster": "x" * cluster_backup.MAX_HEADER_BYTES}, "header is too long"),
-        ({}, "cannot read the backup's header"),
+        ({}, "cannot read its header"),
         (fields | {"n": 2}, "encryption format"),
         (fields | {"nonce": ""}, "encryption format"),
         (fields | {"salt": ""}, "encryption format"),
@@ -224,7 +224,7 @@ def test_oversized_backup_is_neither_read_nor_written(monkeypatch: pytest.Monkey
     monkeypatch.setattr(cluster_backup, "MAX_CONTENTS_BYTES", 100)
     with pytest.raises(Unprocessable, match="cannot read the backup: "):
         decrypt_backup(data, PASSPHRASE)
-    monkeypatch.setattr(cluster_backup, "MAX_FILE_BYTES", 100)
+    monkeypatch.setattr(cluster_backup, "MAX_CLUSTER_STATE_BYTES", 100)
     with pytest.raises(Unprocessable, match="the backup is too large"):
         decrypt_backup(data, PASSPHRASE)
     with pytest.raises(Conflict, match="exceeds the limit"):

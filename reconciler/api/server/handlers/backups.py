@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import AsyncGenerator, Awaitable
+from contextlib import aclosing
 
 from starlette.responses import Response
 
@@ -22,11 +24,7 @@ from reconciler.api.types.volumes import (
     VolumeBackupRow,
 )
 from reconciler.errors import Unprocessable
-from reconciler.executor.leader.cluster_backup import (
-    MAX_PACKS_BYTES,
-    check_passphrase,
-    create_backup,
-)
+from reconciler.executor.leader.cluster_backup import MAGIC, check_passphrase, export_backup
 from reconciler.executor.leader.volumes.backup_operations import BackupOperations
 from reconciler.executor.leader.volumes.recovery_operations import RecoveryOperations
 from reconciler.fsm.state_records import (
@@ -37,6 +35,8 @@ from reconciler.fsm.state_records import (
 )
 from reconciler.plan.backups.images import workloads_whose_image_has_no_backup
 from reconciler.plan.backups.policies import restorable_volumes
+
+FIRST_BYTE_DELAY_S, KEEP_ALIVE_INTERVAL_S = 5.0, 30.0
 
 
 async def download_cluster_backup(
@@ -49,26 +49,52 @@ async def download_cluster_backup(
     check_passphrase(passphrase)
     state = await ctx.read_cluster_state()
     backend = ctx.server_dependencies
-    async with ctx.server_context.backup_crypto_slot:
-        packs = (
-            await backend.repositories.pack_for_backup(state, MAX_PACKS_BYTES)
-            if backend.repositories
-            else {}
-        )
-        data = await asyncio.to_thread(
-            create_backup, state, backend.cluster_key, passphrase, backend.random_bytes, packs
-        )
+
+    async def export() -> tuple[bytes, AsyncGenerator[bytes]]:
+        async with ctx.server_context.backup_crypto_slot:
+            return await export_backup(
+                state, backend.repositories, backend.cluster_key, passphrase, backend.random_bytes
+            )
+
+    stream = _stream_backup(export())
+    await anext(stream)
     name = f"{state.cluster}-{state.index}.mill-backup"
-    return Response(
-        data,
+    return responses.ClosingStreamingResponse(
+        stream,
         200,
         {
             "cache-control": "no-store",
             "content-disposition": f'attachment; filename="{name}"',
             "mill-index": str(state.index),
+            "content-type": call.route.download_media_type,
         },
-        media_type=call.route.download_media_type,
     )
+
+
+async def _stream_backup(
+    export: Awaitable[tuple[bytes, AsyncGenerator[bytes]]],
+) -> AsyncGenerator[bytes]:
+    """Yield nothing once the response must begin, and then the backup. Early errors come first.
+
+    Verifying a large repository takes longer than clients wait, so the file's fixed first bytes
+    keep the response alive.
+    """
+    task = asyncio.ensure_future(export)
+    try:
+        await asyncio.wait({task}, timeout=FIRST_BYTE_DELAY_S)
+        if task.done():
+            task.result()
+        yield b""
+        for position in range(len(MAGIC)):
+            yield MAGIC[position : position + 1]
+            await asyncio.wait({task}, timeout=KEEP_ALIVE_INTERVAL_S)
+        data, packs = await task
+        yield data[len(MAGIC) :]
+        async with aclosing(packs):
+            async for chunk in packs:
+                yield chunk
+    finally:
+        task.cancel()
 
 
 # -- the backup store and volume backups -----------------------------------------------------------

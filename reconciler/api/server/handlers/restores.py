@@ -19,10 +19,10 @@ from reconciler.errors import Conflict, NotFound, Unprocessable
 from reconciler.executor.leader.cluster_backup import (
     FROM_FILE,
     DecryptedBackup,
-    assign_nodes_to_restored_repositories,
     check_cluster_is_empty,
     decrypt_backup,
     restore_backup,
+    restore_repositories,
 )
 from reconciler.executor.leader.cluster_rebuild import explain_unreadable_backup
 from reconciler.executor.leader.volumes.backup_job_client import BackupJobFailedError
@@ -232,12 +232,7 @@ async def _load_backup(
     backend = ctx.server_dependencies
     check_cluster_is_empty(ctx.local_cluster_state)
     if backend.repositories is not None:
-        nodes = {
-            name: await backend.repositories.restore_from_pack(repository, backup.packs[name])
-            for name, repository in backup.contents.repositories.items()
-            if repository.refs
-        }
-        backup = assign_nodes_to_restored_repositories(backup, nodes)
+        backup = await restore_repositories(backup, backend.repositories)
     return await restore_backup(
         backend.ledger, backup, backend.cluster_key, backend.random_bytes, origin, store
     )

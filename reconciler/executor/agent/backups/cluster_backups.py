@@ -11,11 +11,13 @@ import hashlib
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from datetime import UTC, datetime
+from functools import partial
 
 import structlog
 
 from reconciler.errors import Conflict, NotFound
 from reconciler.executor.agent.backups import restic, writers
+from reconciler.executor.agent.backups.dump_stream import open_dump
 from reconciler.executor.agent.backups.image_backups import snapshot_tags_for_images
 from reconciler.executor.agent.backups.restic import (
     COMPLETE_TAG,
@@ -30,6 +32,7 @@ from reconciler.executor.agent.backups.restic import (
     to_snapshot_records,
 )
 from reconciler.executor.rpc.messages import BackupJobReport, ClusterBackupRequest
+from reconciler.fsm.backup_contents import MAX_CLUSTER_STATE_BYTES
 from reconciler.fsm.state_records import RivalCluster
 from reconciler.util.durations import format_human_duration
 
@@ -41,41 +44,38 @@ RECENT_CLUSTER_BACKUPS = 10
 backup, which would otherwise displace the good one of the same hour.
 """
 HOUR_MS = 3_600_000
+USUAL_STATE_BYTES = 8 << 20
+"""How much of the newest backup is read before the size of its state is known."""
 MAX_LISTED_BACKUPS = RECENT_CLUSTER_BACKUPS
 REPLACES_TAG_PREFIX = "replaces="
 """The prefix of the tag `replaces=MS@LINEAGE`. It records that the cluster which wrote the backup
 replaced the cluster LINEAGE at the time MS, in milliseconds since the epoch.
 """
 DIGEST_TAG_PREFIX = "sha256="
-"""The prefix of the tag that identifies a backup's content, from 0.11.0 on."""
+"""The prefix of the tag that identifies a backup's state, from 0.11.0 on."""
+STATE_SIZE_TAG_PREFIX = "state-bytes="
+"""The prefix of the tag that says where a backup's git repositories begin, from 0.23.0 on."""
+
+ClusterExporter = Callable[[str], Awaitable[tuple[bytes, AsyncGenerator[bytes]]]]
+"""Returns the cluster's state, encrypted with a passphrase, and the repositories that follow it."""
 
 
 async def back_up_cluster(
     request: ClusterBackupRequest,
     repository: restic.ResticRepository,
-    export_cluster: Callable[[str], Awaitable[bytes]],
+    export_cluster: ClusterExporter,
 ) -> BackupJobReport:
     """Export the cluster's state, store it, and delete the cluster's expired backups.
 
     The backup is dated before the export, so it contains every change made before its time.
     """
-    started_at = datetime.now(UTC)
-    data = await export_cluster(repository.password)
-
-    async def source() -> AsyncGenerator[bytes]:
-        yield data
-
-    lineage_tag = snapshot_lineage_tag(request.line)
-    tags: tuple[str, ...] = (COMPLETE_TAG, request.job, lineage_tag, DUMP_TAG, _digest_tag([data]))
-    writer = frozenset(request.writer)
-    tags += (writers.writer_tag(writer), *snapshot_tags_for_images(request.images))
-    if request.replaces:
-        tags += (f"{REPLACES_TAG_PREFIX}{request.replaced_ms}@{request.replaces}",)
     try:
-        summary = await restic.back_up_stream(repository, source(), tags, started_at)
+        summary, tags, started_at = await _store_backup(request, repository, export_cluster)
     except restic.StoreLockedError:  # A power cut during the last pruning has left its lock.
         await restic.remove_stale_locks(repository)
-        summary = await restic.back_up_stream(repository, source(), tags, started_at)
+        summary, tags, started_at = await _store_backup(request, repository, export_cluster)
+    lineage_tag = snapshot_lineage_tag(request.line)
+    writer = frozenset(request.writer)
     listed = (
         [ResticSnapshot(summary.snapshot_id, summary.snapshot_id, started_at, tags)]
         if request.is_first
@@ -94,9 +94,41 @@ async def back_up_cluster(
     return BackupJobReport(
         done=True,
         snapshot=summary.snapshot_id,
-        snapshots=to_snapshot_records(history, {summary.snapshot_id: len(data)}),
+        snapshots=to_snapshot_records(
+            history, {summary.snapshot_id: summary.total_bytes_processed}
+        ),
         rivals=find_rival_clusters(listed, request.line, writer),
     )
+
+
+async def _store_backup(
+    request: ClusterBackupRequest,
+    repository: restic.ResticRepository,
+    export_cluster: ClusterExporter,
+) -> tuple[restic.ResticSummary, tuple[str, ...], datetime]:
+    started_at = datetime.now(UTC)
+    data, packs = await export_cluster(repository.password)
+
+    async def source() -> AsyncGenerator[bytes]:
+        yield data
+        async with contextlib.aclosing(packs):
+            async for chunk in packs:
+                yield chunk
+
+    tags: tuple[str, ...] = (
+        COMPLETE_TAG,
+        request.job,
+        snapshot_lineage_tag(request.line),
+        DUMP_TAG,
+    )
+    tags += (_digest_tag(data), f"{STATE_SIZE_TAG_PREFIX}{len(data)}")
+    tags += (
+        writers.writer_tag(frozenset(request.writer)),
+        *snapshot_tags_for_images(request.images),
+    )
+    if request.replaces:
+        tags += (f"{REPLACES_TAG_PREFIX}{request.replaced_ms}@{request.replaces}",)
+    return await restic.back_up_stream(repository, source(), tags, started_at), tags, started_at
 
 
 def find_rival_clusters(
@@ -175,7 +207,7 @@ async def fetch_cluster_backup(
     id_prefix: str,
     publish: Callable[[BackupJobReport], None],
 ) -> BackupJobReport:
-    """Publish a cluster backup in chunks, and return a report that identifies it.
+    """Publish a cluster backup's state in chunks, and return a report that identifies it.
 
     Each start of restic derives a key, which is slow by design. So the store's newest backup, which
     is nearly always the one to restore, is read while the backups are listed.
@@ -184,15 +216,16 @@ async def fetch_cluster_backup(
     try:
         snapshots, is_listing_complete = await _list_backups(repository, id_prefix)
         snapshot = select_cluster_backup(snapshots, cluster, id_prefix)
-        chunks = await newest if snapshot is snapshots[-1] else []
+        data = await newest if snapshot is snapshots[-1] else b""
     finally:
         newest.cancel()
         await asyncio.gather(newest, return_exceptions=True)
     lineage = get_snapshot_lineage(snapshot)
     siblings = _filter_lineage(snapshots, lineage)
+    state_bytes = restic.read_number_tag(snapshot, STATE_SIZE_TAG_PREFIX) or MAX_CLUSTER_STATE_BYTES
     try:
-        if _digest_tag(chunks) not in snapshot.tags:
-            chunks = await _read_backup(repository, snapshot.id)
+        if _digest_tag(data[:state_bytes]) not in snapshot.tags:
+            data = await _read_backup(repository, snapshot.id, state_bytes)
     except restic.BackupStoreError as error:
         others = _describe_backups([item for item in siblings if item is not snapshot])
         raise restic.BackupStoreError(
@@ -201,8 +234,9 @@ async def fetch_cluster_backup(
             if others
             else "the store may be damaged: examine it with restic check",
         ) from error
-    for chunk in chunks:
-        publish(BackupJobReport(data=chunk))
+    data = data[:state_bytes]
+    for offset in range(0, len(data), restic.CHUNK_BYTES):
+        publish(BackupJobReport(data=data[offset : offset + restic.CHUNK_BYTES]))
     return BackupJobReport(
         done=True,
         snapshot=snapshot.short_id,
@@ -226,24 +260,33 @@ async def _list_backups(
     return filter_complete_snapshots(listed), True
 
 
-async def _read_backup(repository: restic.ResticRepository, snapshot: str) -> list[bytes]:
-    chunks: list[bytes] = []
+async def stream_backup(
+    repository: restic.ResticRepository, snapshot: str
+) -> AsyncGenerator[bytes]:
+    """Yield a whole cluster backup, no faster than it is read."""
+    async with open_dump(partial(restic.restore_stream, repository, snapshot)) as dump:
+        async for chunk in dump.read():
+            yield chunk
 
-    async def consume(chunk: bytes) -> None:
-        chunks.append(chunk)
 
-    await restic.restore_stream(repository, snapshot, consume)
-    return chunks
+async def _read_backup(repository: restic.ResticRepository, snapshot: str, max_bytes: int) -> bytes:
+    data = bytearray()
+    async with contextlib.aclosing(stream_backup(repository, snapshot)) as chunks:
+        async for chunk in chunks:
+            data += chunk
+            if len(data) >= max_bytes:
+                break
+    return bytes(data)
 
 
-async def _read_newest_backup(repository: restic.ResticRepository) -> list[bytes]:
+async def _read_newest_backup(repository: restic.ResticRepository) -> bytes:
     with contextlib.suppress(restic.BackupStoreError):  # reading it by its id reports the error
-        return await _read_backup(repository, "latest")
-    return []
+        return await _read_backup(repository, "latest", USUAL_STATE_BYTES)
+    return b""
 
 
-def _digest_tag(chunks: Sequence[bytes]) -> str:
-    return DIGEST_TAG_PREFIX + hashlib.sha256(b"".join(chunks)).hexdigest()
+def _digest_tag(data: bytes) -> str:
+    return DIGEST_TAG_PREFIX + hashlib.sha256(data).hexdigest()
 
 
 def select_cluster_backup(

@@ -14,7 +14,7 @@ import secrets
 import shutil
 import threading
 import time
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
+from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from datetime import UTC, datetime
 from functools import partial
@@ -29,9 +29,11 @@ from reconciler.errors import MillError, Unprocessable, printable
 from reconciler.executor.agent.backups import expiry, restic, writers
 from reconciler.executor.agent.backups import lineage as backup_lineage
 from reconciler.executor.agent.backups.cluster_backups import (
+    ClusterExporter,
     back_up_cluster,
     fetch_cluster_backup,
     find_rival_clusters,
+    stream_backup,
 )
 from reconciler.executor.agent.backups.commands import BackupCommandRunner, ChunkConsumer
 from reconciler.executor.agent.backups.containers import BackupContainerController
@@ -155,7 +157,7 @@ class BackupJobRunner:
         volumes_dir: Path,
         restic_dir: Path,
         cluster_key: bytes,
-        export_cluster: Callable[[str], Awaitable[bytes]],
+        export_cluster: ClusterExporter,
         images: ImageBackups,
     ) -> None:
         self._images = images
@@ -182,6 +184,14 @@ class BackupJobRunner:
                 job.is_abandoned = job.is_abandoned or job.task.cancel()
                 await asyncio.wait({job.task})
             yield job.stored if job and job.stored else BackupJobReport(done=True)
+            return
+        if isinstance(request, FetchClusterBackupRequest) and request.is_whole:
+            # It may be too large to keep for later listeners, so it is no job.
+            repository = await self._open_repository(request.place)
+            async with contextlib.aclosing(stream_backup(repository, request.snapshot)) as chunks:
+                async for chunk in chunks:
+                    yield BackupJobReport(data=chunk)
+            yield BackupJobReport(done=True)
             return
         is_backup = isinstance(request, VolumeBackupRequest)
         is_implied = isinstance(request, VolumeBackupRequest) and (

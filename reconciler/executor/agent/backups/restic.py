@@ -296,7 +296,7 @@ async def forget_snapshot(repository: ResticRepository, snapshot: str) -> None:
 
 async def measure_restore_bytes(repository: ResticRepository, snapshot: ResticSnapshot) -> int:
     """Return the size of a snapshot's files, counting hard links once, or 0 if it is unreadable."""
-    if (size_bytes := _read_number_tag(snapshot, SIZE_TAG_PREFIX)) is not None:
+    if (size_bytes := read_number_tag(snapshot, SIZE_TAG_PREFIX)) is not None:
         return size_bytes
     code, stdout, _ = await _run_restic(repository, ("stats", "--json", snapshot.id))
     size = re.search(rb'"total_size":(\d+)', stdout)
@@ -425,10 +425,10 @@ def order_tags(snapshots: Sequence[ResticSnapshot], now_ms: int) -> tuple[str, .
 
 
 def _read_order_ms(snapshot: ResticSnapshot) -> int:
-    return _read_number_tag(snapshot, ORDER_TAG_PREFIX) or snapshot.started_at_ms
+    return read_number_tag(snapshot, ORDER_TAG_PREFIX) or snapshot.started_at_ms
 
 
-def _read_number_tag(snapshot: ResticSnapshot, prefix: str) -> int | None:
+def read_number_tag(snapshot: ResticSnapshot, prefix: str) -> int | None:
     values = (tag.removeprefix(prefix) for tag in snapshot.tags if tag.startswith(prefix))
     return next((int(value) for value in values if value.isdecimal()), None)
 
