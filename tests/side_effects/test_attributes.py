@@ -155,7 +155,7 @@ ROWS = {
         "args": Row("image", "services.image", new='args { A = "b" }'),
     },
     "folder": {
-        "path": Row("host_mounts,alone", old='path = "/a"'),
+        "path": Row("host_mounts,alone", old='path = "/a"', keeps_image=True),
         "read_only": Row("host_mounts", beside='path = "/a"'),
     },
     "ulimits": dict.fromkeys(ULIMITS_SCHEMA.attributes, Row("ulimits")),

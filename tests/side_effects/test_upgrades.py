@@ -105,13 +105,13 @@ def test_failed_backup_changes_nothing_and_a_hotfix_may_skip_it(apps: AppWorld) 
     assert "backup = []" in apps.bump("2", code=1)
     apps.cluster.wait(700)
     assert sum(bool(deploy.failure) for deploy in apps.state.deploys.values()) == 2
-    output = apps.mill("deploy", 1)
+    output = apps.mill("deploy --yes", 1)
     assert "the store is full" in output
     assert "backup = []" in output
     assert (apps.get_allocs(), apps.get_data().formats) == (allocs, {"wiki": 1})
 
     apps.change("upgrade { }", "upgrade { backup = [] }")
-    assert "no volume is backed up" in apps.mill("deploy")
+    assert "no volume is backed up" in apps.mill("deploy --yes")
     assert apps.get_tags() == {"wiki": "2"}
     assert "has no backup" in apps.mill("rollback wiki --with-data --yes", 6)
 
@@ -175,7 +175,7 @@ def test_manual_deploy_goes_ahead_of_a_commit_that_is_backing_up(apps: AppWorld)
     apps.admin.run("mill git sync prod")
     apps.wait_until(apps.has_job)
     apps.change("upgrade { }", "upgrade { backup = [] }")
-    apps.mill("deploy")
+    apps.mill("deploy --yes")
     assert apps.get_tags() == {"wiki": "2"}
 
 
