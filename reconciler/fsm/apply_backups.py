@@ -431,7 +431,7 @@ def end_backup_job(state: State, command: c.EndBackupJob) -> State:
         )
     state = record_backup_of_deploy(state, command.volume, job, command.created)
     was_stopped = job.cancellation is not None or has_lost_its_deploy(state, job)
-    if job.kind == "backup" and not (command.error and was_stopped):
+    if job.kind == "backup" and not (command.error and (was_stopped or command.is_error_expected)):
         updated = replace(
             updated,
             failure=command.error,

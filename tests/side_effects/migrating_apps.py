@@ -103,7 +103,7 @@ class Disks:
         default_factory=lambda: defaultdict(dict)
     )
     errors: dict[tuple[str, str], str] = field(default_factory=dict)
-    problem_type: str = ""
+    is_too_busy: bool = False
     is_store_silent: bool = False
     job_s: float = 0.5
     extra_s: dict[str, float] = field(default_factory=dict)
@@ -169,7 +169,7 @@ class _MigratingRuntime(OracleRuntime):
             return BackupJobReport(done=True, error="the store did not respond")
         await asyncio.sleep(self.disks.job_s)
         if error := self.disks.errors.get(("backup", volume)):
-            return BackupJobReport(done=True, error=error, problem_type=self.disks.problem_type)
+            return BackupJobReport(done=True, error=error, has_method_failed=self.disks.is_too_busy)
         data = copy.deepcopy(self.disks.directories[request.folder])
         backups.setdefault(request.job, (now_ms(), data))
         for key in [key for key in backups if key not in request.pinned][: -request.keep]:

@@ -80,6 +80,14 @@ def test_slow_database_delays_the_release_by_at_most_two_minutes(apps: AppWorld)
     assert {request.has_short_pause for request in apps.disks.requests} == {True}
 
 
+def test_database_that_is_too_busy_for_the_short_pause_raises_no_alarm(apps: AppWorld) -> None:
+    apps.install(DATABASE + app())
+    apps.disks.errors["backup", "rows"] = "a pause of 5 s is too short"
+    apps.disks.is_too_busy = True
+    assert "a pause of 5 s is too short" in apps.bump("2")
+    assert "backup" not in apps.mill("alarms")
+
+
 def test_automatic_rollback_says_that_the_data_stays_upgraded(apps: AppWorld) -> None:
     apps.install(DATABASE + app('depends_on = ["db"]') + SEARCH)
     apps.set_tag("2", "search")

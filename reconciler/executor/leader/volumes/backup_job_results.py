@@ -25,6 +25,7 @@ from reconciler.plan.backups.migrations import find_deploy_waiting_for_restore
 from reconciler.plan.backups.needs import IMPLIED_BACKUP_FORMAT
 from reconciler.plan.backups.policies import find_backup_in_previous_store, find_backup_policy
 from reconciler.plan.backups.problems import find_missing_backups
+from reconciler.plan.data.upgrades import is_backup_for_client
 from reconciler.plan.volume_recovery import NO_BACKUP_REASON
 
 
@@ -84,6 +85,8 @@ def build_end_command(
         has_daily_history=bool(policy and policy.backup.keep_daily)
         or sum(item.is_nightly for item in report.snapshots or ()) > MAX_SNAPSHOTS // 4,
         failure_count=_count_failures_to_retry(state, volume, job, report),
+        is_error_expected=report.has_method_failed
+        and is_backup_for_client(state, job.deploy, volume),
     )
     # The records of a rebuilt cluster are older than the store, until its first job has ended.
     if report.listed is not None and state.backups[volume].last and not job.seed_volume:
