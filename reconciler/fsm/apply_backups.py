@@ -324,12 +324,13 @@ def swap_in_restored_copy(state: State, command: c.ActivateRestoredVolume) -> St
         )
         record = replace(record, recovery=recovery)
     backup = command.backup or next((s for s in backups.snapshots if s.id == job.snapshot), None)
-    taken_ms = backup.at_ms if backup and not job.seed_volume else 0
-    restore = RestoreRecord(state.time_ms, taken_ms, job.deploy or None)
+    if backup or job.seed_volume:
+        taken_ms = backup.at_ms if backup and not job.seed_volume else 0
+        restores = (*backups.restores, RestoreRecord(state.time_ms, taken_ms, job.deploy or None))
+        backups = replace(backups, restores=restores[-MAX_RESTORE_RECORDS:])
     updated = replace(
         backups,
         job=replace(job, swapped=True),
-        restores=(*backups.restores, restore)[-MAX_RESTORE_RECORDS:],
         lineage=command.line,
         made_ms=record.made_ms,
         kept_secrets=command.kept_secrets,

@@ -140,11 +140,13 @@ ROWS = {
         "size": Row(effect="volumes.size", beside='path = "/a"', old='size = "1G"'),
         "shared": Row("mounts", beside='path = "/a"; size = "1G"', keeps_image=True),
         "read_only": Row("mounts", beside='path = "/a"; size = "1G"'),
-        "backup": Row(effect="volumes.{needs_backup,scheduled}", beside='path = "/a"; size = "1G"'),
+        "backup": Row(
+            effect="volumes.{needs_backup,scheduled,next_backup}", beside='path = "/a"; size = "1G"'
+        ),
     },
     "backup": {
-        "schedule": Row(effect="volumes.scheduled", old="schedule = false"),
-        "timezone": Row(beside=SCHEDULE),
+        "schedule": Row(effect="volumes.{scheduled,next_backup}", old="schedule = false"),
+        "timezone": Row(effect="volumes.next_backup", beside=SCHEDULE),
         **repeat_row("keep keep_daily dump command check verify pause", Row()),
         **repeat_row("restore_command restore_file", Row(beside=DUMP)),
         "to": Row(new='to = "/mnt/a"'),

@@ -58,13 +58,18 @@ def warn_about_secrets_newer_than_backup(
 
 
 def warn_about_restored_data(
-    state: State, volume: str, snapshot: str = "", *, is_seeded: bool = False
+    state: State,
+    volume: str,
+    snapshot: str = "",
+    *,
+    is_seeded: bool = False,
+    is_recovered: bool = False,
 ) -> tuple[str, ...]:
     """Return a warning if a backup is unpaused, and one for each `run = "before"` task that it may
     not have seen.
 
     These are the tasks deployed since the backup, or all of them if the backup is from another
-    volume or its time is unknown.
+    volume or its time is unknown. `is_recovered`: a held volume has just got this backup.
     """
     taken_ms = 0 if is_seeded else _backup_time_ms(state, volume, snapshot)
     warnings = [] if is_seeded else list(warn_about_unpaused_backup(state, volume, snapshot))
@@ -73,7 +78,7 @@ def warn_about_restored_data(
         advice = "if that task migrates this data, run"
         volumes = list_task_volumes(state, state.task_specs[task.spec_hash])
         if taken_ms < task.succeeded_ms and volume in volumes:
-            if taken_ms and _does_recovery_run(state, volume, name):
+            if taken_ms and _does_recovery_run(state, volume, name, is_recovered=is_recovered):
                 continue
             advice = "the next `mill deploy` runs it, and a commit does not. To run it now"
         warnings.append(
@@ -83,13 +88,13 @@ def warn_about_restored_data(
     return tuple(warnings)
 
 
-def _does_recovery_run(state: State, volume: str, name: str) -> bool:
+def _does_recovery_run(state: State, volume: str, name: str, *, is_recovered: bool) -> bool:
     """Return True if a lost volume's return runs the task, so that a user must not do so too."""
     record = state.volumes.get(volume)
     if record is None or (recovery := record.recovery) is None:
         return False
     if recovery.is_lost:
-        return record.is_held
+        return record.is_held or is_recovered
     return recovery.is_rebuild and not any(run.has_ended for run in runs_of_workload(state, name))
 
 

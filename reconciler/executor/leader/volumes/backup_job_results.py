@@ -60,11 +60,12 @@ def build_activation_command(
     if report.owner == cluster_backup_lineage_id(state) and not job.seed_volume:
         command = replace(command, made_ms=int(report.line.rpartition("-")[2]))
     copy = find_volume_copy(state, volume, job.folder)
+    listed = report.snapshots or state.backups[volume].snapshots
     return replace(
         command,
         backup=BackupSnapshot(id=copy.folder, at_ms=copy.since_ms)
         if copy
-        else next((item for item in report.snapshots or () if item.id == report.snapshot), None),
+        else next((item for item in listed if item.id == report.snapshot), None),
     )
 
 

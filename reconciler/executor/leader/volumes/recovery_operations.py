@@ -207,7 +207,7 @@ def _find_warnings(state: State, volume: str, snapshot: str) -> Iterator[BackupJ
         *warn_about_secrets_newer_than_backup(
             state, volume, snapshot, list_kept_secrets(state, volume)
         ),
-        *warn_about_restored_data(state, volume, snapshot),
+        *warn_about_restored_data(state, volume, snapshot, is_recovered=True),
     ):
         yield _note(volume, f"warning: {warning}")
 
