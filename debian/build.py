@@ -17,7 +17,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from click.shell_completion import get_completion_class
+from click.shell_completion import ShellComplete, get_completion_class
 
 from debian.archive import write_deb
 from debian.manual import write_manual
@@ -145,7 +145,8 @@ def install_support_files(staging_dir: Path) -> None:
         NEEDRESTART_PATH: (ROOT / "debian/needrestart.conf").read_text(),
     }
     for shell, path in COMPLETION_PATHS.items():
-        texts[path] = get_completion_class(shell)(cli, {}, "mill", "_MILL_COMPLETE").source()
+        completer = get_completion_class(shell)(cli, {}, "mill", "_MILL_COMPLETE")
+        texts[path] = ShellComplete.source(completer)  # without a warning about a Mac's old bash
     for path, text in texts.items():
         (staging_dir / path).parent.mkdir(parents=True)
         (staging_dir / path).write_text(text)
