@@ -64,6 +64,7 @@ async def test_openapi_lists_the_accepted_parameters_and_content_types(
         "detach",
         "wait",
         "no_cache",
+        "refuse",
         "hold",
         "environment",
         "allow_unsafe",

@@ -70,7 +70,11 @@ def test_revert_sync_and_release_do_not_wait(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     "command",
-    ["rollback web-staging --yes", "deploy --environment staging", "git gate prod --no-after"],
+    [
+        "rollback web-staging --yes",
+        "deploy --yes --environment staging",
+        "git gate prod --no-after",
+    ],
 )
 def test_wait_ends_once_the_watch_serves_no_gate(tmp_path: Path, command: str) -> None:
     with busy_stack(tmp_path) as stack:

@@ -114,7 +114,7 @@ def test_second_tab_scales_too_and_a_hotfix_is_shown_whole_and_discarded(
         stack.edit("fix", "blog")
         hotfix = stack.checkout / "blog.mill"
         hotfix.write_text(hotfix.read_text().replace(old, new))
-        assert stack.run("mill deploy").code == 0
+        assert stack.run("mill deploy --yes").code == 0
         for text in map(browser.open, ("/services/blog", "/sources/prod")):
             assert (old in text, new in text) == (True, True)
         assert "“v1” in place of the hotfix of blog" in browser.open_form("/discard/")
