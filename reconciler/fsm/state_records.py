@@ -443,6 +443,8 @@ class Allocation(
     """When it last failed or restarted because an OOM kill had ended its container, or 0."""
     probe_timed_out: bool = ignorable_by_older_nodes(False)
     """Whether `reason` is a health probe that timed out."""
+    stage: tuple[str, str] | None = ignorable_by_older_nodes(None)
+    """The project and environment that own its log, also once another has taken its name."""
     linger_phase: LingerPhase = ignorable_by_older_nodes("")
     failure_kind: FailureKind | None = ignorable_by_older_nodes(None)
     """The kind of `reason`. Read it with `get_failure_kind`, which also covers older records."""
@@ -695,6 +697,8 @@ class TaskRun(ImmutableRecord, frozen=True, kw_only=True):
     piped: bool = added_in_format(5, False)
     last_known_status: AllocStatus | None = added_in_format(12, None)
     was_unknown: bool = added_in_format(12, False)
+    stage: tuple[str, str] | None = ignorable_by_older_nodes(None)
+    """See `Allocation`."""
 
     @property
     def is_gone(self) -> bool:
@@ -1174,6 +1178,8 @@ class Deploy(ImmutableRecord, frozen=True, kw_only=True, rename={"handover": "ca
     missing_hotfixes: tuple[MissingHotfix, ...] = ignorable_by_older_nodes(())
     resolutions: tuple[HotfixResolution, ...] = added_in_format(15, ())
     watched_workers: tuple[WatchedWorker, ...] = ignorable_by_older_nodes(())
+    stage: tuple[str, str] | None = ignorable_by_older_nodes(None)
+    """See `Allocation`. It is None if the deploy's workloads are in several."""
     skips_bake: bool = ignorable_by_older_nodes(False)
     """It is a rollback to a version since which no migration has run."""
     unhealthy_at_start: tuple[str, ...] = ignorable_by_older_nodes(())

@@ -48,8 +48,11 @@ class Scope(msgspec.Struct, frozen=True):
         """Return True unless the scope is limited to other projects or environments."""
         return self.covers_project(stage.project) and _admits(self.environments, stage.environment)
 
+    def covers_in_stage(self, name: str, stage: Stage) -> bool:
+        return _admits(self.services, name) and self.covers_stage(stage)
+
     def covers(self, spec: Workload) -> bool:
-        return _admits(self.services, spec.name) and self.covers_stage(find_stage(spec))
+        return self.covers_in_stage(spec.name, find_stage(spec))
 
 
 def _admits(names: frozenset[str] | None, name: str) -> bool:

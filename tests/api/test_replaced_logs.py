@@ -12,12 +12,15 @@ import httpx
 import pytest
 from msgspec.structs import replace
 
+from reconciler.api.server.log_access import LogAccess
+from reconciler.api.server.replaced_allocations import find_replaced_allocations
 from reconciler.api.server.time_params import format_log_timestamp
 from reconciler.api.types.rows import LogRow
 from reconciler.errors import Unavailable
 from reconciler.executor.agent.logs import LogStore
 from reconciler.executor.agent.replaced_logs import RETENTION_MS, ReplacedLogs
 from reconciler.fsm import commands as c
+from reconciler.fsm.state_records import Token
 from tests.api.cluster import ApiTestCluster, complete_deploy, parse_events
 from tests.fsm.machine import make_cluster, make_service
 
@@ -72,6 +75,24 @@ async def test_search_finds_a_container_that_has_left_the_state(
     cluster.exec_peers.call = unreachable
     assert await read("/web?since=4d") == ["cannot read the logs: node-1 does not answer"]
     assert await read("/web?since=1h") == []
+
+
+async def test_log_of_a_former_container_stays_with_its_project(
+    cluster: ApiTestCluster, store: LogStore
+) -> None:
+    node = cluster.nodes[0]
+    await complete_deploy(cluster)
+    (live,) = node.state.active_allocs_of_service("web")
+    old = replace(live, id="web-old", status="stopped", ended_ms=1, stage=("shop", "production"))
+    create_log(store, old.id)
+    logs = ReplacedLogs(store, lambda: replace(node.state, allocations={old.id: old}))
+    logs.record_allocations()
+    node.logs.lines[old.id] = [LogRow("2026-01-01T00:00:00Z", old.id, "stdout", "private")]
+    cluster.exec_peers.call = lambda _node, _rpc, query, _timeout_s: logs.find_records(query)
+    for project, can_read in (("shop", True), ("blog", False)):
+        token = Token(id="t", sha256="", role="deploy", project=project)
+        (found,), _ = await find_replaced_allocations(cluster.exec_peers, node.state, ["web"])
+        assert LogAccess(node.state, token).can_read_container(found) == can_read
 
 
 class Node:

@@ -16,6 +16,7 @@ import msgspec
 import pytest
 
 from reconciler.executor.agent.container_runtime_interface import ContainerExit
+from reconciler.executor.agent.replaced_logs import LOG_RECORDS_RPC, LogRecords
 from reconciler.executor.agent.volumes import DELETE_VOLUME_RPC, DeleteVolumeResponse
 from reconciler.executor.builds.builder import BuildImageRequest, BuildProgress
 from reconciler.executor.leader.deploy import container_requests, leader_health_probe
@@ -180,6 +181,10 @@ def running_cluster(directory: Path, registry: Registry) -> Iterator[Any]:
             node.images = ClusterImageRegistry(self.peer.name, None, node.ledger, node.credentials)
             self.handlers[DELETE_VOLUME_RPC] = self._delete_volume
             self.handlers[PRUNE_NODE_RPC] = self._prune_images
+            self.handlers[LOG_RECORDS_RPC] = self._find_log_records
+
+        async def _find_log_records(self, _: object) -> LogRecords:
+            return LogRecords(())
 
         def _build_heartbeat(self) -> Heartbeat:
             """Report the route of the service `closed` as one that Envoy has rejected."""

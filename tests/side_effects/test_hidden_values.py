@@ -244,3 +244,24 @@ def test_projects_own_token_sees_what_the_role_read_sees(
         for name, places in find_markers(readers_view).items()
         if places - own.get(name, set())
     } == {}
+
+
+def test_container_stays_with_its_project_after_another_has_taken_its_name(clinic: Clinic) -> None:
+    def declare(project: str, name: str) -> str:
+        clinic.write(
+            {f"reuse-{project}/a.mill": BLOG.replace("blog", project).replace("wiki", name)}
+        )
+        return f"mill deploy ../reuse-{project}"
+
+    name = "web-bike-shop"
+    clinic.run(declare("shop", "web-bike"), f"mill spawn {name} -- true private-run")
+    first, second = (clinic.create_user("a", f"--project {p}") for p in ("shop", "bike-shop"))
+    state = clinic.state
+    (alloc,) = (item.id for item in state.allocations.values() if item.service == name)
+    (run,) = (item.id for item in state.runs.values() if item.name == name)
+    clinic.run(f"mill delete {name}", declare("bike-shop", "web"))
+    for container in (alloc, run):
+        assert "may not read" in second.run(f"mill logs {container}").text
+        assert "may not read" not in first.run(f"mill logs {container}").text
+    for user, command in ((first, "true private-run"), (second, "(hidden)")):
+        assert user.get_json(f"/v1/tasks/{run}")["command"] == command

@@ -60,6 +60,7 @@ IGNORED_FACTS = (
     "is_unexplained",
     "ended_sessions",
     "redirects_to_https",
+    "stage",
 )
 """The parts of the state that follow from fields which an older release ignores."""
 

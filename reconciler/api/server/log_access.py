@@ -8,9 +8,8 @@ from __future__ import annotations
 from functools import cached_property
 
 from reconciler.api.server.error_responses import ForbiddenError
-from reconciler.fsm.grant_scope import PREVIEWS, Stage, name_environment
+from reconciler.fsm.grant_scope import Stage
 from reconciler.fsm.project_membership import list_covered_workloads
-from reconciler.fsm.resource_uses import iter_running_workloads
 from reconciler.fsm.state import AllocOrRun, State
 from reconciler.fsm.state_records import HOSTED_URL_SCHEME, Deploy, TaskRun, Token
 from reconciler.fsm.token_scopes import advise_on_scopes, covers_everything, list_reading_scopes
@@ -56,36 +55,35 @@ class LogAccess:
 
     def can_read_in_deploy(self, name: str, deploy: Deploy | None) -> bool:
         """Return True if the token may read what a workload has printed in a deploy."""
-        if self.can_read_workload(name) or (deploy and deploy.origin.token == self._token_id):
+        if deploy and deploy.origin.token == self._token_id:
             return True
-        stage = self._find_stage_of_failed_creation(name, deploy) if deploy else None
-        return stage is not None and any(
-            scope.services is None and scope.covers_stage(stage) for scope in self._scopes
-        )
-
-    def _find_stage_of_failed_creation(self, name: str, deploy: Deploy) -> Stage | None:
-        """Return the stage of a workload that a deploy could not create, and that has no spec."""
-        if deploy.stack is not None and name in deploy.stack.workloads:
-            return Stage(deploy.stack.project, name_environment(deploy.stack.environment))
-        preview = self.state.preview_sources.get(deploy.origin.source)
-        if preview is None:
-            return None
-        running = iter_running_workloads(self.state)
-        projects = {
-            item.spec.project_name for item in running if item.owner == preview.parent_source
-        }
-        return Stage(projects.pop(), PREVIEWS) if len(projects) == 1 else None
+        return self._covers(name, deploy.stage if deploy else None)
 
     def can_read_container(self, container: AllocOrRun) -> bool:
-        if isinstance(container, TaskRun) and container.token == self._token_id:
+        deploy = self.state.deploys.get(container.deploy)
+        token = container.token if isinstance(container, TaskRun) else None
+        if self._token_id and self._token_id in (token, deploy and deploy.origin.token):
             return True
-        return self.can_read_in_deploy(container.service, self.state.deploys.get(container.deploy))
+        return self._covers(container.service, container.stage)
+
+    def _covers(self, name: str, stage: tuple[str, str] | None) -> bool:
+        """Return True if the token covers the workload that had a name in a stage.
+
+        Without a stage, as in the records of older versions, the name's present owner counts.
+        """
+        if stage is None:
+            return self.can_read_workload(name)
+        return any(scope.covers_in_stage(name, Stage(*stage)) for scope in self._scopes)
 
     def can_clone(self, repository: str) -> bool:
         """Return True if the token covers any workload that comes from a hosted repository."""
         url = HOSTED_URL_SCHEME + repository
         sources = {name for name, source in self.state.sources.items() if source.url == url}
-        return self.reads_everything or any(map(self.can_read_variables, sources))
+        return self.reads_everything or any(
+            owner in sources and scope.covers(spec)
+            for spec, owner in iter_owned_specs(self.state)
+            for scope in self._scopes
+        )
 
     def build_refusal(self, action: str) -> ForbiddenError:
         return ForbiddenError(f"this token may not {action}", hint=advise_on_scopes(self._scopes))

@@ -157,6 +157,7 @@ def _build_run_command(state: State, name: str, node: str, key: str) -> StartRun
         digest=task.digest,
         node=node,
         secrets=choose_secret_versions(state.task_specs[task.spec_hash], state),
+        records_stage=True,
     )
 
 

@@ -170,6 +170,7 @@ class DeployContext(msgspec.Struct, frozen=True):
             deploy=self.deploy_id,
             attempt=alloc.attempt + 1,
             replaces=alloc.id,
+            records_stage=True,
         )
         if not await self.try_propose_command(command):
             raise DeployFailedError(

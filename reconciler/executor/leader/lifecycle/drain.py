@@ -238,6 +238,7 @@ class DrainController(msgspec.Struct):
                 slot=alloc.slot,
                 revision=service.live,
                 replaces=alloc.id,
+                records_stage=True,
             )
         )
         return True

@@ -88,6 +88,7 @@ class StandbyStarter(msgspec.Struct, frozen=True):
                         slot=slot,
                         standby_for=deploy.id,
                         secrets=change.secrets,
+                        records_stage=True,
                     )
                 )
             for alloc in allocs:
