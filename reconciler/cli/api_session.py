@@ -9,7 +9,6 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from http import HTTPStatus
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
@@ -27,10 +26,8 @@ from reconciler.cli.output import print_hint, sanitize_line, warn
 from reconciler.cli.settings import CliSettings
 from reconciler.cli.sign_on_expiry import format_sign_in_hint, warn_if_sign_in_ends_soon
 from reconciler.errors import MillError, Unavailable
-
-if TYPE_CHECKING:
-    from reconciler.api.types.rows import NodeRow
-
+lazy from reconciler.api.types.rows import NodeRow
+lazy from reconciler.cli.local_agent import explain_local_agent_outage
 
 WAIT_NOTICE_DELAY_S = 1.0
 """How long a request may take before the user is told what it is waiting for."""
@@ -352,8 +349,6 @@ def _explain_unreachable(error: ClusterUnreachableError, cluster: ClusterContext
             at=cluster.data,
             hint=f"start it again with: {_dev_command_line(cluster)}",
         )
-    from reconciler.cli.local_agent import explain_local_agent_outage
-
     stopped = explain_local_agent_outage(cluster)
     if stopped is not None:
         return ClusterUnreachableError(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import TYPE_CHECKING
+lazy import asyncio
 
 import click
 
@@ -13,10 +13,8 @@ from reconciler.cli.output import print_lines, sanitize_line
 from reconciler.cli.settings import CliSettings
 from reconciler.errors import Unprocessable
 from reconciler.util.text import decode_text, normalize_newlines
-
-if TYPE_CHECKING:
-    from reconciler.api.client import Client
-    from reconciler.api.types.sources import GitSourceResponse
+lazy from reconciler.api.client import Client
+lazy from reconciler.api.types.sources import GitSourceResponse
 
 
 def print_repository_setup(
@@ -53,8 +51,6 @@ def _report_first_sync(settings: CliSettings, name: str) -> None:
     """
 
     async def work(client: Client) -> GitSourceResponse:
-        import asyncio
-
         source = await client.call(ShowSource(name))
         for _ in range(20):
             if source.status != "waiting" or source.reason:

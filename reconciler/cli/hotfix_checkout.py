@@ -6,7 +6,6 @@ import os
 import subprocess
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -24,9 +23,9 @@ from reconciler.executor.requests import (
 )
 from reconciler.language.source_text_and_errors import may_manifest_reference_other_files
 from reconciler.util.git_program import run_git
-
-if TYPE_CHECKING:
-    from reconciler.git.local_build_context import LocalBuildContext
+lazy from reconciler.executor import checkout_listings
+lazy from reconciler.git.hotfix_build_context import HotfixBuildContext
+lazy from reconciler.git.local_build_context import LocalBuildContext, repository_root
 
 MAX_COMPARED_SOURCES = 3
 """The comparisons must fit in one request header."""
@@ -95,10 +94,6 @@ def list_build_contexts(
     """
     if not contexts:
         return {}  # the common case, which avoids importing dulwich
-    from reconciler.executor import checkout_listings
-    from reconciler.git.hotfix_build_context import HotfixBuildContext
-    from reconciler.git.local_build_context import repository_root
-
     listings = {}
     remaining_bytes = checkout_listings.MAX_LISTING_BYTES - len(msgspec.json.encode(files))
     for directory, context in contexts.items():

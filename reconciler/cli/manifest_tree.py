@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from reconciler.cli.manifest_files import is_manifest_file, read_manifest_file
+lazy from reconciler.git.local_build_context import load_git_ignore_check
 
 MAX_DIRECTORIES = 50_000
 """A source refuses a larger tree. The limit also ends the search in a home directory."""
@@ -43,8 +44,6 @@ def _walk_committable(root: Path) -> Iterator[Path]:
     if not any(map(os.path.isdir, root.glob("*"))):  # this saves importing the git library
         yield from sorted(root.glob("*.mill"))
         return
-    from reconciler.git.local_build_context import load_git_ignore_check
-
     is_ignored = load_git_ignore_check(root)
     for parent, directories, files in islice(os.walk(root), MAX_DIRECTORIES):
         directories[:] = [

@@ -9,15 +9,21 @@ from __future__ import annotations
 import functools
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 from reconciler.cli.api_requests import send_call
 from reconciler.cli.output import print_hint, print_notice
 from reconciler.cli.settings import CliSettings
 from reconciler.errors import MillError, NotFound
-
-if TYPE_CHECKING:
-    from reconciler.language.project_settings import ProjectSettings
+lazy from reconciler.api.calls.nodes import ListNodes
+lazy from reconciler.api.calls.secrets import ListSecrets
+lazy from reconciler.api.calls.services import ListServices
+lazy from reconciler.api.calls.tasks import ListTasks
+lazy from reconciler.api.calls.volumes import ListVolumes
+lazy from reconciler.cli.manifest_files import read_manifest_files
+lazy from reconciler.language.project_settings import ProjectSettings
+lazy from reconciler.language.read import read_manifest
+lazy from reconciler.language.suffixed_names import suffixed_name
 
 NameKind = Literal["workload", "volume", "any"]
 """Services and tasks share one set of names, and volumes have another. `any` adds secrets and
@@ -99,8 +105,6 @@ def _resolve_names(
     if not names:
         return {}
     if project_option:
-        from reconciler.language.project_settings import ProjectSettings
-
         projects = [ProjectSettings(project_option)]
     elif not (projects := _read_projects_here(names)):
         return {}
@@ -129,8 +133,6 @@ def _read_projects_here(names: Iterable[str]) -> list[ProjectSettings]:
 
     The parser is slow to import, so it runs only if a manifest contains one of `names`.
     """
-    from reconciler.cli.manifest_files import read_manifest_files
-
     try:
         files = read_manifest_files(())
     except MillError:
@@ -139,8 +141,6 @@ def _read_projects_here(names: Iterable[str]) -> list[ProjectSettings]:
     words = set(re.findall(r"[\w-]+", b"\n".join(files.values()).decode(errors="replace")))
     if not project_files or words.isdisjoint(names):
         return []
-    from reconciler.language.read import read_manifest
-
     # Each file may have its own project, or take the name from a variable in another file.
     others = {file: data for file, data in files.items() if file not in project_files}
     projects = {read_manifest(others | {file: files[file]}).project for file in project_files}
@@ -149,12 +149,6 @@ def _read_projects_here(names: Iterable[str]) -> list[ProjectSettings]:
 
 def _fetch_names(settings: CliSettings, kind: NameKind, project: str = "") -> set[str]:
     """Return the names of one kind in a project, or in the whole cluster."""
-    from reconciler.api.calls.nodes import ListNodes
-    from reconciler.api.calls.secrets import ListSecrets
-    from reconciler.api.calls.services import ListServices
-    from reconciler.api.calls.tasks import ListTasks
-    from reconciler.api.calls.volumes import ListVolumes
-
     names: set[str] = set()
     if kind != "volume":
         names |= {row.name for row in send_call(settings, ListServices(project)).value.services}
@@ -170,7 +164,6 @@ def _fetch_names(settings: CliSettings, kind: NameKind, project: str = "") -> se
 
 def suggest_full_names(settings: CliSettings, kind: NameKind, names: Sequence[str]) -> str:
     """Return a hint with the cluster's names that add a suffix to an unknown name, or ""."""
-    from reconciler.language.suffixed_names import suffixed_name
 
     def adds_suffix(full_name: str, name: str) -> bool:
         suffixes = (full_name[dash.end() :] for dash in re.finditer("-", full_name))

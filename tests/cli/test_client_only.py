@@ -23,7 +23,7 @@ GUARDED_MODULES = {
     f"reconciler.cli.commands.{name}"
     for name in ("node_setup", "dev", "doctor", "firewall", "buildkit", "image_repair")
 } | {"reconciler.cli.local_agent"}
-"""Modules whose functions import node code, after checking the operating system."""
+"""Modules that import node code lazily or in functions, after checking the operating system."""
 NODE_COMMANDS = [
     "init",
     "join 127.0.0.1:1",
@@ -49,6 +49,8 @@ def find_source(module: str) -> Path | None:
 def iter_imports(node: ast.AST, *, in_functions: bool) -> Iterator[str]:
     """Yield the modules that `node` imports at run time."""
     match node:
+        case ast.Import(is_lazy=1) | ast.ImportFrom(is_lazy=1) if not in_functions:
+            pass
         case ast.Import():
             yield from (alias.name for alias in node.names)
         case ast.ImportFrom(module=str(module)):

@@ -342,7 +342,7 @@ def test_dependency_is_imported_only_where_documented() -> None:
     }
     imported = {
         str(path.relative_to(ROOT)): set(
-            re.findall(r"^ *(?:from|import) (\w+)", path.read_text(), re.MULTILINE)
+            re.findall(r"^ *(?:lazy )?(?:from|import) (\w+)", path.read_text(), re.MULTILINE)
         )
         for path in (ROOT / "reconciler").rglob("*.py")
     }

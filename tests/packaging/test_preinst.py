@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+import re
 import subprocess
 from pathlib import Path
 
@@ -29,7 +30,7 @@ def run_preinst(
     program.parent.mkdir()
     program.write_text("#!/bin/sh\necho mill 0.1.0\n")
     program.chmod(0o755)
-    script = SCRIPT.replace("/var/lib/", f"{root}/").replace("/run/", f"{root}/")
+    script = re.sub("/var/lib/|/usr/lib/|/run/", f"{root}/", SCRIPT)
     with (data / "lock").open("w") as lock:
         if is_running:
             fcntl.flock(lock, fcntl.LOCK_EX)

@@ -8,7 +8,7 @@ import shutil
 import sys
 from collections.abc import Collection, Sequence
 from contextlib import aclosing
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import click
 
@@ -28,11 +28,12 @@ from reconciler.cli.output import (
 from reconciler.cli.settings import CliSettings
 from reconciler.cli.short_names import accept_short_names
 from reconciler.errors import Conflict, MillError, NotFound
-
-if TYPE_CHECKING:
-    from reconciler.api.client import Client
-    from reconciler.api.types.rows import RouteRow
-    from reconciler.api.types.sources import GitSourceResponse
+lazy from reconciler.api.client import Client
+lazy from reconciler.api.client.connection import NoResponseError, RequestRejectedError
+lazy from reconciler.api.sse import cancel_and_wait
+lazy from reconciler.api.types.rows import RouteRow
+lazy from reconciler.api.types.sources import GitSourceResponse
+lazy from reconciler.language.suffixed_names import suffixed_name
 
 EXIT_GOOD, EXIT_SKIP = 0, 125
 """Exit codes of a check, as in `git bisect run`. Any other code marks the commit as bad."""
@@ -254,10 +255,6 @@ async def _test_commit(
     The code is EXIT_SKIP if the commit cannot run. Returns None if the preview was removed
     meanwhile, for example after a leader change.
     """
-    from reconciler.api.client.connection import NoResponseError, RequestRejectedError
-    from reconciler.api.sse import cancel_and_wait
-    from reconciler.language.suffixed_names import suffixed_name
-
     try:
         async with aclosing(client.deploy_commit_preview(job.source, commit)) as events:
             async for event in events:

@@ -13,6 +13,7 @@ from reconciler.cli.output import print_success
 from reconciler.cli.platform_check import require_linux
 from reconciler.cli.settings import CliSettings
 from reconciler.errors import MillError
+lazy from reconciler.buildkitd import compiler
 
 
 @click.group("buildkit", cls=MillGroup)
@@ -39,8 +40,6 @@ def install_buildkit(settings: CliSettings) -> None:
       docs/reference/install.md#install-without-the-package
     """
     require_linux("buildkit install")
-    from reconciler.buildkitd import compiler
-
     directory = Path(sys.prefix) / "bin"
     program = directory / "buildkitd"
     if program.is_symlink() or not program.exists():  # a regular file belongs to a package

@@ -6,28 +6,27 @@ import os
 import re
 import threading
 from collections.abc import Callable
-from typing import TYPE_CHECKING, BinaryIO, NamedTuple
+from typing import BinaryIO, NamedTuple
 
 import click
 
 from reconciler.api.calls.exec_sessions import OpenExecSession
 from reconciler.cli.api_requests import run_with_client
-from reconciler.cli.options import MillCommand, pass_settings
-from reconciler.cli.settings import CliSettings
-from reconciler.cli.short_names import accept_short_names
-from reconciler.cli.terminal import CHUNK_BYTES, read_stdin_chunk, relay_exec_session_io, write_all
-from reconciler.errors import MillError
-from reconciler.executor.rpc.exec_session_frames import STDOUT, ExitFrame
-
-if TYPE_CHECKING:
-    from reconciler.api.client import Client
-    from reconciler.api.client.exec_session import ExecClientSession
 from reconciler.cli.commands.exec import (
     _alloc_option,
     _node_option,
     _report_exit,
     resolve_allocation_id,
 )
+from reconciler.cli.options import MillCommand, pass_settings
+from reconciler.cli.settings import CliSettings
+from reconciler.cli.short_names import accept_short_names
+from reconciler.cli.terminal import CHUNK_BYTES, read_stdin_chunk, relay_exec_session_io, write_all
+from reconciler.errors import MillError
+from reconciler.executor.rpc.exec_session_frames import STDOUT, ExitFrame
+lazy from reconciler.api.client import Client
+lazy from reconciler.api.client.exec_session import ExecClientSession
+lazy from reconciler.util.tarstream import extract_tar_stream, pack_to_tar_stream
 
 STDIO_PATH = "-"
 _CONTAINER_PATH_RE = re.compile(r" *([A-Za-z][A-Za-z0-9-]*):(?!\\)(.*)", re.DOTALL)
@@ -120,8 +119,6 @@ def copy_files(
 
 
 async def _upload(session: ExecClientSession, local: str) -> ExitFrame:
-    from reconciler.util.tarstream import pack_to_tar_stream
-
     if local == STDIO_PATH:
         return await relay_exec_session_io(session, read_stdin_chunk, {})
     read_fd, write_fd = os.pipe()
@@ -142,8 +139,6 @@ async def _upload(session: ExecClientSession, local: str) -> ExitFrame:
 
 
 async def _download(session: ExecClientSession, local: str) -> ExitFrame:
-    from reconciler.util.tarstream import extract_tar_stream
-
     if local == STDIO_PATH:
         return await relay_exec_session_io(session, None, {STDOUT: lambda data: write_all(1, data)})
     read_fd, write_fd = os.pipe()

@@ -10,12 +10,23 @@ import os
 import re
 import sys
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy import asyncio
 
 import click
 import msgspec
 from msgspec import UNSET
 from msgspec.structs import replace
+lazy from rich.console import Console
+lazy from rich.progress import (
+    BarColumn,
+    Progress,
+    SpinnerColumn,
+    TaskID,
+    TextColumn,
+    TimeElapsedColumn,
+)
+lazy from rich.text import Text
 
 from reconciler.api.calls.deploys import DANGERS, RestartServices, RollbackServices, ShowDeploy
 from reconciler.api.calls.plans import PlanDeploy, PlanServiceRollback, PlanSourceCommit
@@ -54,17 +65,12 @@ from reconciler.cli.settings import CliSettings
 from reconciler.cli.short_names import accept_short_names
 from reconciler.cli.terminal_summary import TranscriptSummary, format_warnings
 from reconciler.errors import MillError
+lazy from reconciler.api.client import Client
+lazy from reconciler.api.sse import DeployEvent
+lazy from reconciler.api.types.rows import DeployRecord
+lazy from reconciler.executor.leader.rehearsal.simulation_report import RehearsalReport
 
-if TYPE_CHECKING:
-    from rich.console import Console
-    from rich.progress import Progress, TaskID
-
-    from reconciler.api.client import Client
-    from reconciler.api.sse import DeployEvent
-    from reconciler.api.types.rows import DeployRecord
-    from reconciler.executor.leader.rehearsal.simulation_report import RehearsalReport
-
-    DeployEventStream = AsyncGenerator[DeployEvent]
+type DeployEventStream = AsyncGenerator[DeployEvent]
 
 
 CLEAR_LINE = "\r\x1b[K"
@@ -743,8 +749,6 @@ def _needs_record(event: DeployEvent) -> bool:
 
 
 async def _fetch_deploy_actions(client: Client, deploy_id: str) -> dict[str, str]:
-    import asyncio
-
     for _ in range(MAX_RECORD_ATTEMPTS):
         try:
             record = await client.call(ShowDeploy(deploy_id))
@@ -800,9 +804,6 @@ def open_deploy_progress_display(
     if not settings.is_interactive:
         yield print_plain_deploy_lines
         return
-    from rich.console import Console
-    from rich.progress import BarColumn, Progress, SpinnerColumn, TextColumn, TimeElapsedColumn
-
     console = Console(no_color=not settings.use_color, highlight=False, soft_wrap=True)
     progress = Progress(
         SpinnerColumn(),
@@ -839,8 +840,6 @@ class DeployProgressView:
 
     def render_event(self, event: DeployEvent, lines: list[str]) -> None:
         """Print the lines that describe a deploy event, and update the progress bars."""
-        from rich.text import Text
-
         for line in lines:
             self._console.print(Text(line, _line_style(line)))
         step = event.step

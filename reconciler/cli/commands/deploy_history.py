@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import click
 
 from reconciler.api.calls.deploys import CancelDeploy, ListDeploys, ShowDeploy
@@ -31,9 +29,9 @@ from reconciler.cli.output import (
 from reconciler.cli.settings import CliSettings
 from reconciler.cli.short_names import accept_short_names, suggest_full_names
 from reconciler.errors import NotFound
-
-if TYPE_CHECKING:
-    from reconciler.api.types.rows import DeployRecord, SettingHistoryResponse, SettingHistoryRow
+lazy from reconciler.api.status_display import list_outages
+lazy from reconciler.api.types.rows import DeployRecord, SettingHistoryResponse, SettingHistoryRow
+lazy from reconciler.cli.commands.deploy import follow_deploy_stream
 
 
 @click.command("deploys", cls=MillCommand)
@@ -97,8 +95,6 @@ def show_deploy(settings: CliSettings, deploy: str | None, follow: bool) -> int:
         deploy = newest.deploys[0].id
     chosen = deploy
     if follow:
-        from reconciler.cli.commands.deploy import follow_deploy_stream
-
         return follow_deploy_stream(settings, lambda client: client.follow_deploy(chosen))
 
     response, raw = send_call(settings, ShowDeploy(deploy))
@@ -178,8 +174,6 @@ def _format_changed_services(record: DeployRecord) -> str:
 
 
 def _format_deploy_details(record: DeployRecord) -> list[str]:
-    from reconciler.api.status_display import list_outages
-
     deploy_origin = record.origin
     output = [
         f"{record.id}: {describe_deploy_state(record)} ({format_seconds(record.elapsed)})",

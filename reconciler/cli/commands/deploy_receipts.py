@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
@@ -18,10 +17,8 @@ from reconciler.cli.deploy_formatting import (
 from reconciler.cli.options import MillCommand, MillGroup, pass_settings
 from reconciler.cli.output import abbreviate_digests, print_result, print_success, sanitize_line
 from reconciler.cli.settings import CliSettings
-
-if TYPE_CHECKING:
-    from reconciler.api.types.receipts import DeployReceiptsResponse
-    from reconciler.fsm.deploy_receipts import DeployReceipt
+lazy from reconciler.api.types.receipts import DeployReceiptsResponse
+lazy from reconciler.fsm.deploy_receipts import DeployReceipt, verify_receipts
 
 
 class _ReceiptGroup(MillGroup):
@@ -182,8 +179,6 @@ def verify_deploy_receipts(settings: CliSettings, file: Path, known: tuple[str, 
 
 
 def _verify_receipts(settings: CliSettings, data: bytes, expected_values: tuple[str, ...]) -> None:
-    from reconciler.fsm.deploy_receipts import verify_receipts
-
     seal, receipts = verify_receipts(data, expected_values)
     days = f", {receipts[0].ended[:10]} to {receipts[-1].ended[:10]}" if receipts else ""
     print_success(

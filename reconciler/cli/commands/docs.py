@@ -11,6 +11,7 @@ from reconciler.cli.options import MillCommand, pass_settings
 from reconciler.cli.output import print_notice, print_result
 from reconciler.cli.settings import CliSettings
 from reconciler.errors import NotFound
+lazy from reconciler.cli.manual_search import search_manual
 
 
 @final
@@ -71,8 +72,6 @@ def look_up_in_manual(query: str) -> SectionText | SearchResults:
         section = find_section(query)
         return {"path": section.path, "title": section.title, "text": section.text}
     if query.strip():
-        from reconciler.cli.manual_search import search_manual
-
         sections, unknown_words = search_manual(query)
     else:
         sections = [read_sections(page)[0] for page in list_user_pages()]

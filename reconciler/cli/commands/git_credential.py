@@ -17,6 +17,7 @@ from reconciler.cli.sign_on_expiry import (
     warn_if_sign_in_ends_soon,
 )
 from reconciler.errors import MillError
+lazy from reconciler.cli.output import sanitize_line
 
 GIT_USERNAME = "mill"
 
@@ -44,8 +45,6 @@ def run_git_credential_helper(settings: CliSettings, action: str) -> None:
             replace(settings, address="" if settings.context else address)
         )
     except MillError as error:
-        from reconciler.cli.output import sanitize_line
-
         click.echo(f"mill: {sanitize_line(str(error))}", err=True)
         return
     if cluster.token and (

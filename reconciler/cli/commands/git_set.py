@@ -5,7 +5,6 @@ from __future__ import annotations
 import copy
 import re
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 import click
 import msgspec
@@ -24,10 +23,9 @@ from reconciler.cli.options import MillCommand, pass_settings, split_list
 from reconciler.cli.output import print_json, print_lines, sanitize_line
 from reconciler.cli.settings import CliSettings
 from reconciler.cli.source_formatting import describe_followed_refs, describe_password
-
-if TYPE_CHECKING:
-    from reconciler.api.client import Client
-    from reconciler.api.types.sources import GitSourceResponse
+lazy from reconciler.api.client import Client
+lazy from reconciler.api.types.sources import GitSourceResponse
+lazy from reconciler.cli.commands.manifests import parse_manifest_variables
 
 OptionValue = str | bool | tuple[str, ...]
 
@@ -121,8 +119,6 @@ def copy_source_options(add_command: click.Command) -> None:
 
 def _build_change_body(given: dict[str, OptionValue]) -> UpdateSourceRequest:
     """Convert the options that were given on the command line to the request body."""
-
-    from reconciler.cli.commands.manifests import parse_manifest_variables
 
     fields: dict[str, object] = {
         _RENAMED_FIELDS.get(option, option): value for option, value in given.items()

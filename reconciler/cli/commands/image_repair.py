@@ -15,6 +15,9 @@ from reconciler.cli.output import format_count, print_notice, print_success, san
 from reconciler.cli.platform_check import require_linux
 from reconciler.cli.settings import CliSettings
 from reconciler.errors import Conflict
+lazy from reconciler.executor.containerd.layer_repair import ImageRepair, repair_images
+lazy from reconciler.machine.installation import NodeInstallation
+lazy from reconciler.machine.teardown import create_containerd_client
 
 
 @click.command("repair", cls=MillCommand)
@@ -28,10 +31,6 @@ def repair_local_images(settings: CliSettings) -> int:
       mill images repair
     """
     require_linux("images repair")
-    from reconciler.executor.containerd.layer_repair import ImageRepair, repair_images
-    from reconciler.machine.installation import NodeInstallation
-    from reconciler.machine.teardown import create_containerd_client
-
     refusal = Conflict(
         "cannot repair images: this needs root on a node that mill init or mill join set up",
         hint="on the affected node, run: sudo mill images repair",

@@ -18,7 +18,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path, PurePosixPath
-from typing import IO, TYPE_CHECKING
+from typing import IO
 
 import click
 import msgspec
@@ -41,13 +41,11 @@ from reconciler.cli.output import (
 from reconciler.cli.settings import CliSettings
 from reconciler.errors import Malformed, MillError, NotFound
 from reconciler.util.sizes import format_approximate_size
-
-if TYPE_CHECKING:
-    from reconciler.api.client import Client
-    from reconciler.api.client.image_push import BlobDescriptor, ChunkSource, ImagePush
-    from reconciler.api.types.images import PruneImagesResponse
-    from reconciler.api.types.rows import ImageRow
-
+lazy from reconciler.api.client import Client
+lazy from reconciler.api.client.image_push import BlobDescriptor, ChunkSource, ImagePush
+lazy from reconciler.api.types.images import PruneImagesResponse
+lazy from reconciler.api.types.rows import ImageRow
+lazy from reconciler.language.build_block import split_repository_and_tag
 
 IMAGE_HEADERS = ("IMAGE", "SIZE", "PUSHED", "BY", "USED", "NODES", "DIGEST")
 DIGEST_CHARS = 19
@@ -211,8 +209,6 @@ def is_saved_image_path(image: str) -> bool:
 
 def parse_image_name(text: str, path: str) -> tuple[str, str]:
     """Return the repository and tag to use in the cluster, without any registry prefix."""
-    from reconciler.language.build_block import split_repository_and_tag
-
     if not text:
         raise Malformed(
             f"the image in {path} has no name", hint=f"specify a name: mill push {path} web:v1"
@@ -363,8 +359,6 @@ async def _upload_layers_and_config(
 
     Layers are compressed during the upload, and those that earlier images share are reused.
     """
-    from reconciler.api.client.image_push import BlobDescriptor
-
     existing_layers = await pusher.list_existing_layers((await client.call(ListImages())).images)
     layers: list[BlobDescriptor] = []
     for number, blob in enumerate(saved.blobs, 1):

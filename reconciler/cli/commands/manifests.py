@@ -11,7 +11,7 @@ import sys
 import tempfile
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -43,14 +43,40 @@ from reconciler.language.source_text_and_errors import (
     may_manifest_reference_other_files,
 )
 from reconciler.util.text import decode_text
-
-if TYPE_CHECKING:
-    from reconciler.api.client import Client
-    from reconciler.git.local_build_context import LocalBuildContext
-    from reconciler.language.env_file import MissingFileReason
-    from reconciler.language.top_level_blocks import ReferencedFile
-    from reconciler.plan.cluster_file.read import ClusterFileReadResult
-
+lazy from reconciler.api.calls.sources import ShowSource
+lazy from reconciler.api.client import Client
+lazy from reconciler.cli.commands.images import PushProgress
+lazy from reconciler.cli.tree_validation import validate_tree
+lazy from reconciler.git.hotfix_build_context import (
+    HotfixBuildContext,
+    check_context_is_complete,
+    restore_line_endings,
+)
+lazy from reconciler.git.local_build_context import (
+    LocalBuildContext,
+    check_context_inside_root,
+    repository_root,
+)
+lazy from reconciler.language.backup_pipelines import warn_about_unchecked_pipeline
+lazy from reconciler.language.env_file import MissingFileReason, describe_missing_file
+lazy from reconciler.language.formatter import format_manifest
+lazy from reconciler.language.misleading_settings import warn_about_misleading_settings
+lazy from reconciler.language.read import ManifestReadResult, read_manifest
+lazy from reconciler.language.source_text_and_errors import (
+    InvalidManifestError,
+    find_size_limit_problem,
+    quote_for_message,
+)
+lazy from reconciler.language.spec import ServiceSpec, spec_hash
+lazy from reconciler.language.top_level_blocks import ReferencedFile, find_referenced_files
+lazy from reconciler.oci.build_context import (
+    EMPTY_CONFIG,
+    MANIFEST_MEDIA_TYPE,
+    build_context_manifest,
+    build_context_repository_name,
+)
+lazy from reconciler.oci.dockerignore import DOCKERIGNORE, dockerfile_ignore_path
+lazy from reconciler.plan.cluster_file.read import ClusterFileReadResult, read_cluster_file
 
 MAX_OMITTED_MANIFESTS = 20
 _CLUSTER_BLOCK_RE = re.compile(rb"\bcluster\s*[{/]")
@@ -98,12 +124,6 @@ def validate_manifests(
       mill validate
       mill validate deploy/ --var tag=v2
     """
-    from reconciler.cli.tree_validation import validate_tree
-    from reconciler.language.backup_pipelines import warn_about_unchecked_pipeline
-    from reconciler.language.misleading_settings import warn_about_misleading_settings
-    from reconciler.language.read import ManifestReadResult, read_manifest
-    from reconciler.language.spec import ServiceSpec, spec_hash
-
     named, nested, links = _read_files_to_validate((*given, *paths))
     texts = named | nested
     values = parse_manifest_variables(pairs)
@@ -186,9 +206,6 @@ def _list_linked_ignore_files(
 ) -> list[str]:
     if not any(map(may_manifest_reference_other_files, files.values())):
         return []
-    from reconciler.language.top_level_blocks import find_referenced_files
-    from reconciler.oci.dockerignore import DOCKERIGNORE, dockerfile_ignore_path
-
     paths = {
         os.path.normpath(os.path.join(build.path, name))
         for build in find_referenced_files(files, variables)
@@ -227,9 +244,6 @@ def warn_of_omitted_manifests(
 
 def _find_source_directory(settings: CliSettings, source: str, directory: str) -> str:
     """Return a source's directory in this checkout if it contains `directory`, or else that."""
-    from reconciler.api.calls.sources import ShowSource
-    from reconciler.git.local_build_context import repository_root
-
     root = repository_root(Path(directory))
     if root is None:
         return directory
@@ -242,8 +256,6 @@ def _read_cluster_files(files: Mapping[str, bytes]) -> dict[str, ClusterFileRead
     candidates = {name: data for name, data in files.items() if _CLUSTER_BLOCK_RE.search(data)}
     if not candidates:
         return {}
-    from reconciler.plan.cluster_file.read import read_cluster_file
-
     results = {name: read_cluster_file(name, data) for name, data in candidates.items()}
     return {name: result for name, result in results.items() if "cluster" in result.settings}
 
@@ -269,12 +281,6 @@ def format_manifest_files(settings: CliSettings, paths: tuple[str, ...], check: 
       mill fmt - < app.mill
       mill fmt --check deploy/
     """
-    from reconciler.language.formatter import format_manifest
-    from reconciler.language.source_text_and_errors import (
-        InvalidManifestError,
-        find_size_limit_problem,
-    )
-
     is_piped = "-" in paths
     if is_piped and len(paths) > 1:
         raise click.UsageError("give either - for standard input, or files")
@@ -343,8 +349,6 @@ def load_files_for_deploy_request(
     manifests = manifests or read_manifest_files(paths)
     files, lacks = read_referenced_files(manifests, variables, is_hotfix=is_hotfix)
     if lacks:
-        from reconciler.language.read import read_manifest
-
         reading = read_manifest(files, variables, lacks=lacks)
         raise ManifestRejectedError(reading.problems, _decode_files(files), reading.omitted)
     result: dict[str, str | bytes] = {}
@@ -401,8 +405,6 @@ def read_referenced_files(
     lacks = dict[str, "MissingFileReason"]()
     if not any(map(may_manifest_reference_other_files, files.values())):
         return result, lacks  # the common case, which avoids importing the parser
-    from reconciler.language.top_level_blocks import find_referenced_files
-
     references = find_referenced_files(files, variables)
     built, lacks = _scan_build_contexts(references, is_hotfix)
     result |= built
@@ -412,8 +414,6 @@ def read_referenced_files(
         content = _read_referenced_file(Path(reference.file).parent, reference.path)
         if isinstance(content, bytes):
             if is_hotfix and b"\r\n" in content:
-                from reconciler.git.hotfix_build_context import restore_line_endings
-
                 content = restore_line_endings(reference.path, content)
             result[reference.path] = content
         else:
@@ -422,9 +422,6 @@ def read_referenced_files(
 
 
 def _read_referenced_file(directory: Path, name: str) -> bytes | MissingFileReason:
-    from reconciler.language.env_file import MissingFileReason, describe_missing_file
-    from reconciler.language.source_text_and_errors import quote_for_message
-
     path = Path(name)
     try:
         if not path.resolve().is_relative_to(directory.resolve()):
@@ -471,8 +468,6 @@ def _scan_build_contexts(
 
     Returns the hashes by path, and the reason for each directory that is unavailable.
     """
-    from reconciler.language.env_file import MissingFileReason
-
     result = dict[str, bytes]()
     lacks = dict[str, MissingFileReason]()
     builds_by_path: dict[str, list[ReferencedFile]] = {}
@@ -515,8 +510,6 @@ def _check_build_paths(build: ReferencedFile) -> None:
 
     Without a repository, they must be inside the manifest's directory.
     """
-    from reconciler.git.local_build_context import check_context_inside_root, repository_root
-
     directory = Path(build.file).parent
     root = repository_root(directory)
     if root is not None:
@@ -535,9 +528,6 @@ def _check_build_paths(build: ReferencedFile) -> None:
 def _scan_build_context(
     path: str, dockerfiles: Collection[str], is_hotfix: bool
 ) -> LocalBuildContext:
-    from reconciler.git.hotfix_build_context import HotfixBuildContext, check_context_is_complete
-    from reconciler.git.local_build_context import LocalBuildContext
-
     directory = Path(path)
     if is_hotfix:
         check_context_is_complete(directory, dockerfiles)
@@ -560,14 +550,6 @@ def _scan_build_context(
 async def _upload_missing_contexts(
     settings: CliSettings, client: Client, build_contexts: Iterable[LocalBuildContext]
 ) -> None:
-    from reconciler.cli.commands.images import PushProgress
-    from reconciler.oci.build_context import (
-        EMPTY_CONFIG,
-        MANIFEST_MEDIA_TYPE,
-        build_context_manifest,
-        build_context_repository_name,
-    )
-
     for build_context in build_contexts:
         progress = PushProgress(settings, "build context", activity="uploading")
         pusher = client.create_image_uploader(

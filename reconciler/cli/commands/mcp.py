@@ -12,12 +12,25 @@ import signal
 import sys
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import aclosing
+from importlib.util import find_spec
 from itertools import count
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import Annotated, Any
 
 import click
 import msgspec
 from msgspec import Meta
+lazy from mcp.server.context import ServerRequestContext
+lazy from mcp.server.lowlevel import Server
+lazy from mcp.shared.exceptions import MCPError
+lazy from mcp_types import (
+    INVALID_PARAMS,
+    CallToolRequestParams,
+    CallToolResult,
+    ListToolsResult,
+    TextContent,
+    ToolAnnotations,
+)
+lazy from mcp_types import Tool as Described
 
 from reconciler.api.calls.alarms import ListAlarms
 from reconciler.api.calls.cluster import ShowStatus
@@ -30,7 +43,7 @@ from reconciler.api.calls.tokens import ShowCallerToken
 from reconciler.api.client import Client, DeployOptions, build_manifest_call
 from reconciler.api.deploy_progress_text import DeployProgressFormatter
 from reconciler.cli.api_session import run_with_client_async
-from reconciler.cli.commands.deploy import iter_deploy_events_with_formatted_text
+from reconciler.cli.commands.deploy import DeployEventStream, iter_deploy_events_with_formatted_text
 from reconciler.cli.commands.docs import look_up_in_manual
 from reconciler.cli.contexts import resolve_cluster_context
 from reconciler.cli.options import MillCommand, pass_settings
@@ -39,15 +52,8 @@ from reconciler.cli.settings import CliSettings
 from reconciler.errors import MillError
 from reconciler.version import VERSION
 
-if TYPE_CHECKING:
-    from mcp.server.context import ServerRequestContext
-    from mcp.server.lowlevel import Server
-    from mcp_types import CallToolRequestParams, CallToolResult, ListToolsResult
-    from mcp_types import Tool as Described
+type ReportProgress = Callable[[str], Awaitable[None]]
 
-    from reconciler.cli.commands.deploy import DeployEventStream
-
-    ReportProgress = Callable[[str], Awaitable[None]]
 
 MCP_REQUIREMENT = "mcp==2.4.1"
 MAX_RESPONSE_CHARS = 60_000
@@ -291,9 +297,12 @@ def run_mcp_server(settings: CliSettings) -> None:
     try:
         from mcp.server.stdio import stdio_server
     except ModuleNotFoundError as error:
+        installer = f"{sys.executable} -m pip install"
+        if not find_spec("pip"):  # as after `uv tool install`
+            installer = f"uv pip install --python {sys.executable}"
         raise MillError(
             f"cannot start the MCP server: Python package {error.name} is not installed",
-            hint=f"install it with: {sys.executable} -m pip install {MCP_REQUIREMENT}",
+            hint=f"install it with: {installer} {MCP_REQUIREMENT}",
         ) from error
 
     resolve_cluster_context(settings)  # fail at once if no cluster is selected
@@ -316,10 +325,6 @@ def run_mcp_server(settings: CliSettings) -> None:
 
 
 def _create_server(settings: CliSettings) -> Server[object]:
-    from mcp.server.lowlevel import Server
-    from mcp.shared.exceptions import MCPError
-    from mcp_types import INVALID_PARAMS, CallToolResult, ListToolsResult, TextContent
-
     async def on_list_tools(_context: object, _params: object) -> ListToolsResult:
         read_only = await _is_read_only_token(settings)
         return ListToolsResult(
@@ -368,9 +373,6 @@ async def _is_read_only_token(settings: CliSettings) -> bool:
 
 
 def _describe_tool[A: msgspec.Struct](name: str, tool: McpTool[A]) -> Described:
-    from mcp_types import Tool as Described
-    from mcp_types import ToolAnnotations
-
     _, schemas = msgspec.json.schema_components([tool.arguments_type])
     schema = {
         key: value

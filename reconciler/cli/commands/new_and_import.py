@@ -9,7 +9,6 @@ import re
 import shlex
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
@@ -20,11 +19,21 @@ from reconciler.cli.settings import CliSettings
 from reconciler.errors import Conflict, Malformed, NotFound
 from reconciler.language.shared_limits_and_parsers import NAME_RE
 from reconciler.util.text import InvalidTextError, decode_text
-
-if TYPE_CHECKING:
-    from reconciler.importers.manifest_writer import ImportResult
-    from reconciler.importers.project.scaffold import ProjectScaffold, ScaffoldOptions
-
+lazy from reconciler.importers.kamal.importer import import_compose_or_kamal
+lazy from reconciler.importers.manifest_writer import (
+    TODO_PREFIX,
+    ImportOptions,
+    ImportResult,
+    render_secrets_script,
+)
+lazy from reconciler.importers.project.beside_compose import ComposeProject
+lazy from reconciler.importers.project.detection import describe_undetected_project
+lazy from reconciler.importers.project.repeated_runs import generate_repeatably
+lazy from reconciler.importers.project.scaffold import (
+    MANIFEST_FILENAME,
+    ProjectScaffold,
+    ScaffoldOptions,
+)
 
 DEFAULT_IMPORT_FILES = (*COMPOSE_FILE_NAMES, "config/deploy.yml")
 """The files to look for, in order, if none is given."""
@@ -171,9 +180,6 @@ def import_compose_or_kamal_file(
     See also:
       docs/reference/import.md
     """
-    from reconciler.importers.kamal.importer import import_compose_or_kamal
-    from reconciler.importers.manifest_writer import ImportOptions
-
     if mill_project and not NAME_RE.fullmatch(mill_project):
         raise click.UsageError(
             "--project takes at most 40 lower-case letters, digits and `-`, starting with a letter"
@@ -206,8 +212,6 @@ def import_compose_or_kamal_file(
     else:
         _write_output(Path(str(output)), result.text, force=force)
     if secrets:
-        from reconciler.importers.manifest_writer import render_secrets_script
-
         _write_output(Path(secrets), render_secrets_script(result.secrets), force=force, mode=0o700)
     if settings.json and not is_piped:
         print_json(
@@ -358,11 +362,6 @@ def generate_project_manifest(
     See also:
       docs/reference/new.md
     """
-    from reconciler.importers.project.beside_compose import ComposeProject
-    from reconciler.importers.project.detection import describe_undetected_project
-    from reconciler.importers.project.repeated_runs import generate_repeatably
-    from reconciler.importers.project.scaffold import MANIFEST_FILENAME, ScaffoldOptions
-
     options = ScaffoldOptions(domain, databases, tls)
     files = LocalProjectDirectory(folder, MAX_INPUT_BYTES)  # dependency lock files can be large
     compose = next((name for name in COMPOSE_FILE_NAMES if (folder / name).is_file()), None)
@@ -424,9 +423,6 @@ def _describe_scaffold(result: ProjectScaffold, imported: ImportResult | None) -
 def _print_scaffold_summary(
     result: ProjectScaffold, directory: Path, options: ScaffoldOptions
 ) -> None:
-    from reconciler.importers.manifest_writer import TODO_PREFIX
-    from reconciler.importers.project.scaffold import MANIFEST_FILENAME
-
     if result.description:
         click.echo(f"  {sanitize_line(result.name)}: {result.description}")
         click.echo(f"  wrote {', '.join(sorted(result.files))}")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import re
 
 import click
 from msgspec import UNSET, UnsetType
@@ -31,9 +31,8 @@ from reconciler.cli.release_review_formatting import format_release_review
 from reconciler.cli.settings import CliSettings
 from reconciler.cli.source_formatting import describe_next_step
 from reconciler.errors import Conflict, MillError
-
-if TYPE_CHECKING:
-    from reconciler.api.types.sources import GitSourceResponse, SourceRow
+lazy from reconciler.api.calls.plans import PlanSourceCommit
+lazy from reconciler.api.types.sources import GitSourceResponse, SourceRow
 
 
 @click.command("gate", cls=MillCommand)
@@ -175,8 +174,6 @@ def _choose_gate[T](gate: str, value: T | None, is_turned_off: bool, off_value: 
 
 def _split_check_names(values: tuple[str, ...]) -> tuple[str, ...]:
     """Split comma-separated names, except at commas in brackets: `test (a, b)`, `test: [a, b]`."""
-    import re
-
     names = [
         name.strip() for value in values for name in re.split(r",(?![^()]*\)|[^][]*\])", value)
     ]
@@ -265,8 +262,6 @@ def approve_commit(
     See also:
       docs/reference/gates.md#require-a-manual-approval
     """
-    from reconciler.api.calls.plans import PlanSourceCommit
-
     if commit == "":
         raise click.UsageError("--commit is empty; name a commit, or omit the option")
     if off:

@@ -22,6 +22,7 @@ from reconciler.cli.output import format_age, print_json, print_result, print_ta
 from reconciler.cli.settings import CliSettings
 from reconciler.errors import Malformed
 from reconciler.util.text import InvalidTextError, is_multiline, parse_value_file
+lazy from reconciler.language.shared_limits_and_parsers import SECRET_NAME_RE
 
 MAX_VALUE_BYTES = 2 * 1024 * 1024
 """The API's size limit for a request body."""
@@ -216,8 +217,6 @@ def _check_secret_name(name: str) -> None:
     """Raise Malformed if the name is not a valid secret name in the manifest language. Runs before
     the prompt for a value.
     """
-    from reconciler.language.shared_limits_and_parsers import SECRET_NAME_RE
-
     if not SECRET_NAME_RE.fullmatch(name):
         raise Malformed(
             f"invalid secret name {name[:60]!r}",

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-from typing import TYPE_CHECKING
 
 import click
 
@@ -32,17 +31,15 @@ from reconciler.cli.settings import CliSettings
 from reconciler.cli.short_names import accept_short_names
 from reconciler.errors import NotFound
 from reconciler.util.sizes import format_approximate_size
-
-if TYPE_CHECKING:
-    from reconciler.api.types.rows import (
-        AllocationRow,
-        DeployRecord,
-        RouteList,
-        RouteRow,
-        ServiceResponse,
-        ServiceRow,
-    )
-
+lazy from reconciler.api.status_display import describe_certificate
+lazy from reconciler.api.types.rows import (
+    AllocationRow,
+    DeployRecord,
+    RouteList,
+    RouteRow,
+    ServiceResponse,
+    ServiceRow,
+)
 
 NO_SERVICES_MESSAGE = "no services yet: deploy one with mill deploy FILE"
 ALLOC_HEADERS = (
@@ -159,8 +156,6 @@ def list_routes(settings: CliSettings, project: str | None) -> None:
 
 
 def _format_routes(response: RouteList, settings: CliSettings) -> list[str]:
-    from reconciler.api.status_display import describe_certificate
-
     rows: list[tuple[str, ...]] = [
         (row.host, row.path, row.service, format_route_address(row)) for row in response.routes
     ]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 import sys
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 import click
 from msgspec import UNSET
@@ -40,15 +40,15 @@ from reconciler.cli.output import (
 from reconciler.cli.settings import CliSettings
 from reconciler.cli.sign_on_expiry import has_sign_in_expired, warn_if_sign_in_ends_soon
 from reconciler.errors import Conflict, NotFound
-
-if TYPE_CHECKING:
-    from reconciler.api.types.tokens import (
-        CallerTokenResponse,
-        CreateTokenResponse,
-        TokenList,
-        TokenRow,
-        UserRevocationResponse,
-    )
+lazy from reconciler.api.token_formats import parse_join_token
+lazy from reconciler.api.types.tokens import (
+    CallerTokenResponse,
+    CreateTokenResponse,
+    TokenList,
+    TokenRow,
+    UserRevocationResponse,
+)
+lazy from reconciler.cli.commands.doctor import warn_if_firewall_blocks_peers
 
 TOKEN_HEADERS = ("ID", "ROLE", "SERVICES", "CREATED", "USED", "EXPIRES")
 
@@ -205,8 +205,6 @@ def create_token(
     print_notice(settings, notice, err=True)
     print_result(settings, raw, lambda: [created.token if settings.quiet else credential])
     if join:
-        from reconciler.cli.commands.doctor import warn_if_firewall_blocks_peers
-
         warn_if_firewall_blocks_peers(settings)
 
 
@@ -441,8 +439,6 @@ def _format_created_token(created: CreateTokenResponse) -> list[str]:
             f"  {created.id}: role {created.role}{restrictions}{expiry}, shown only once",
             created.token,
         ]
-    from reconciler.api.token_formats import parse_join_token
-
     uses = created.uses if isinstance(created.uses, int) else 1
     machines = "one machine" if uses == 1 else f"{uses} machines"
     address = parse_join_token(created.token).address
