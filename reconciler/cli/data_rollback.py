@@ -51,9 +51,7 @@ def confirm_rollback_with_data(
         raise Conflict(
             f"volume {unnamed[0].name} belongs to {', '.join(unnamed[0].services)}, and all data "
             "in it would go back, also that of other apps: nothing was changed",
-            hint=f"to restore it too, run: {command}; to leave it alone, run `mill scale "
-            f"{service}=0`, restore the other volumes with `mill volume restore VOLUME --at ID`, "
-            "and deploy the old image",
+            hint=f"to restore it too, run: {command}",
         )
     if needs_answer and not can_ask(settings):
         raise Conflict(
