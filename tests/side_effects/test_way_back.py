@@ -203,19 +203,23 @@ def return_a_service(world: World) -> State:
 
 
 def upgrade_an_app(world: World) -> State:
-    """Release a new version of someone else's image with a volume, which is backed up first."""
+    """Upgrade two apps of someone else, whose volume or database is backed up first."""
     manifest = (
         'service "notes" { image = "registry.test/notes:%d"; QUICK\n'
         '  volume "notes" { path = "/data"; size = "1Gi" } }\n'
+        'service "feeds" { image = "registry.test/feeds:%d"; depends_on = ["rows"]; QUICK }\n'
+        'service "rows" { image = "registry.test/postgres:17"; QUICK\n'
+        '  volume "rows" { path = "/data"; size = "1Gi" } }\n'
     )
     for tag in (1, 2):
-        world.write({"notes/app.mill": manifest % tag})
+        world.write({"notes/app.mill": manifest % (tag, tag)})
         commit = world.push("Change the app")
         if tag == 1:
             world.run(f"mill git add notes {REPOSITORY} --path notes")
         world.run("mill git sync notes", f"mill git wait notes --commit {commit}")
     state = world.cluster.processes[world.cluster.log.leader].node.ledger.state
-    assert [record.is_implied for record in state.services["notes"].upgrades] == [True]
+    for name in ("notes", "feeds"):
+        assert [record.is_implied for record in state.services[name].upgrades] == [True]
     assert state.format <= WAY_BACK_FORMAT
     return state
 
