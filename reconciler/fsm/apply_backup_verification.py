@@ -54,7 +54,7 @@ def record_backup_verification(state: State, command: c.RecordBackupVerification
         ClusterEventData(
             kind="backup_unverified" if command.error else "backup_verified",
             subject=command.volume,
-            message=command.error,
+            message=command.error or ("it was only read back" if command.is_read_back else ""),
         ),
     )
 

@@ -48,7 +48,7 @@ NOTABLE_EVENTS = {
     "approval_withdrawn": ("inactive", "An approval for {subject} ended"),
     "backed_up": ("ok", "Backed up {subject}"),
     "backup_failed": ("bad", "Backup of {subject} failed"),
-    "backup_verified": ("ok", "A backup of {subject} was verified"),
+    "backup_verified": ("ok", "A backup of {subject} passed its test"),
     "certificate_failed": ("bad", "Certificate request for {subject} failed"),
     "commit_approved": ("ok", "Approved a commit for {subject}"),
     "exec": ("inactive", "Ran a command in {subject}"),

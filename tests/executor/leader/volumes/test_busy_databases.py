@@ -52,7 +52,10 @@ async def test_night_goes_on_with_another_method_and_the_next_begins_with_it(
 ) -> None:
     await deploy_database(backup_harness, image)
     monkeypatch.setattr(file_backups, "SHORT_PAUSE_S", 0)
+    monkeypatch.setattr(file_backups, "SMALL_VOLUME_FILES", 0)
     assert [await pass_night(backup_harness) for _ in nights] == nights
+    stored = list(backup_harness.node.store.glob("volumes/rows/snapshots/*"))
+    assert len(stored) == (2 if image == "postgres" else 4), "no first pass of a failed attempt"
     assert list_problems(backup_harness) == []
 
 
@@ -74,6 +77,10 @@ async def test_unpaused_copy_is_the_last_resort_and_the_long_pause_is_not_repeat
     state = backup_harness.cluster.ledger.state
     (warning,) = warn_about_restored_data(state, "rows")
     assert warning.endswith(f"--at {state.backups['rows'].snapshots[0].id}")
+
+    job = await backup_harness.operations.start_job("verify", "rows")
+    *_, step = [step async for step in backup_harness.operations.follow_job("rows", job)]
+    assert (step.phase, step.message) == ("done", "readable")
 
     backup_harness.node.containers.fails = False
     assert await pass_night(backup_harness) == ("dump", 1)
