@@ -9,10 +9,10 @@ import httpx
 import pytest
 from msgspec.structs import replace
 
-from reconciler.api.server.log_access import LogAccess
 from reconciler.api.types.rows import LogRow
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import DeployFailure, Grant, Source, Token
+from reconciler.plan.access.log_access import LogAccess
 from tests.api.admission_cluster import MODULE_EVENT_LOOP, admission_cluster, parser_pool
 from tests.api.cluster import WAIT_TIMEOUT_S, iter_events, parse_events
 from tests.api.granted_projects import (

@@ -12,7 +12,6 @@ import httpx
 import pytest
 from msgspec.structs import replace
 
-from reconciler.api.server.log_access import LogAccess
 from reconciler.api.server.replaced_allocations import find_replaced_allocations
 from reconciler.api.server.time_params import format_log_timestamp
 from reconciler.api.types.rows import LogRow
@@ -21,6 +20,7 @@ from reconciler.executor.agent.logs import LogStore
 from reconciler.executor.agent.replaced_logs import RETENTION_MS, ReplacedLogs
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import Token
+from reconciler.plan.access.log_access import LogAccess
 from tests.api.cluster import ApiTestCluster, complete_deploy, parse_events
 from tests.fsm.machine import make_cluster, make_service
 

@@ -20,10 +20,10 @@ from reconciler.api.server.endpoint_definitions import (
     RequestContext,
 )
 from reconciler.api.server.hidden_values import hide_values
-from reconciler.api.server.log_access import LogAccess
 from reconciler.api.server.request_bodies import decode_json, read_manifest_files
 from reconciler.api.server.responses import json_response
 from reconciler.errors import MillError, Unprocessable
+from reconciler.plan.access.log_access import LogAccess
 
 _QUERY_KINDS: dict[object, QueryKind] = {
     bool: "flag",

@@ -16,6 +16,7 @@ from reconciler.api.types.answers import ManifestError, Problem
 from reconciler.errors import MillError, NotFound, Unavailable
 from reconciler.language.source_text_and_errors import InvalidManifestError
 from reconciler.ledger.replicated_state import ProposalRejectedError
+from reconciler.plan.access.log_access import LogAccess
 
 log = structlog.get_logger()
 
@@ -40,6 +41,10 @@ class ForbiddenError(MillError):
 
     problem_type = "forbidden"
     status = 403
+
+
+def build_reading_refusal(access: LogAccess, action: str) -> ForbiddenError:
+    return ForbiddenError(f"this token may not {action}", hint=access.advise())
 
 
 class UpgradeRequiredError(MillError):

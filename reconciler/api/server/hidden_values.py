@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
-from reconciler.api.server.log_access import LogAccess
 from reconciler.api.types.alarms import AlarmRow
 from reconciler.api.types.changes import ChangeRow
 from reconciler.api.types.hotfixes import HotfixRow
@@ -34,6 +33,7 @@ from reconciler.fsm.deploy_receipts import DeployReceipt
 from reconciler.fsm.events import ClusterEventData, DeployFailedEvent, Event
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import FieldChange
+from reconciler.plan.access.log_access import LogAccess
 from reconciler.plan.access.private_values import HIDDEN, hide_quotes, hide_setting
 from reconciler.plan.plan_json import LogExportPlan, RolledBackPlan, ServicePlan, TaskPlan
 

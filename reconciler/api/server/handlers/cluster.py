@@ -15,7 +15,6 @@ from reconciler.api.server import responses
 from reconciler.api.server.bind import bind
 from reconciler.api.server.endpoint_definitions import RequestContext
 from reconciler.api.server.error_responses import NoLeaderError
-from reconciler.api.server.log_access import LogAccess
 from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.api.server.views.alarms import (
     build_alarm_rows,
@@ -44,6 +43,7 @@ from reconciler.executor.leader.reservation_warnings import warn_about_reservati
 from reconciler.executor.leader.volumes.rescue_advice import list_status_warnings
 from reconciler.executor.leader.volumes.volume_work import iter_volume_work
 from reconciler.fsm.state import State
+from reconciler.plan.access.log_access import LogAccess
 from reconciler.plan.backups.unprotected_volumes import (
     find_unprotected_volumes,
     same_disk_backup_warnings,

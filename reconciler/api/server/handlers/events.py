@@ -13,7 +13,6 @@ from reconciler.api.server.bind import bind
 from reconciler.api.server.deploy_events import parse_last_event_id
 from reconciler.api.server.endpoint_definitions import RequestContext
 from reconciler.api.server.hidden_values import hide_values
-from reconciler.api.server.log_access import LogAccess
 from reconciler.api.sse import encode_sse_event
 from reconciler.api.types.rows import EventList, EventRow
 from reconciler.errors import NotFound
@@ -21,6 +20,7 @@ from reconciler.fsm.apply_cluster import MIN_RETAINED_EVENTS
 from reconciler.fsm.events import Event
 from reconciler.fsm.state import State
 from reconciler.ledger.replicated_state import StateHistory
+from reconciler.plan.access.log_access import LogAccess
 
 DEFAULT_EVENT_LIMIT = 1_000
 MAX_REPLAYS_PER_PAGE = 20

@@ -31,8 +31,11 @@ from reconciler.api.deploy_progress_text import DeployProgressFormatter, sanitiz
 from reconciler.api.server.auth import has_permission, wait_until_token_invalid
 from reconciler.api.server.deploy_events import follow_deploy_with_progress
 from reconciler.api.server.endpoint_definitions import ServerContext
-from reconciler.api.server.error_responses import ForbiddenError, UnauthorizedError
-from reconciler.api.server.log_access import LogAccess
+from reconciler.api.server.error_responses import (
+    ForbiddenError,
+    UnauthorizedError,
+    build_reading_refusal,
+)
 from reconciler.api.server.push_requests import (
     BASIC_AUTH_CHALLENGE,
     SIGN_IN_AGAIN_HINT,
@@ -97,6 +100,7 @@ from reconciler.git.tag_selection import (
     is_highest_matching_tag_ref,
     is_matching_tag_ref,
 )
+from reconciler.plan.access.log_access import LogAccess
 from reconciler.plan.releases.commit_deploys import find_last_git_deploy
 from reconciler.plan.releases.next_step import describe_hold_with_advice
 from reconciler.plan.releases.release_advice import advise_release, advise_release_after_push
@@ -186,7 +190,9 @@ class GitServer:
         repo_dir = await repositories.ensure_up_to_date(name)
         access = LogAccess(self._server_context.backend.ledger.state, token)
         if not access.can_clone(name):
-            raise access.build_refusal(f"clone {name}: it covers none of its services or tasks")
+            raise build_reading_refusal(
+                access, f"clone {name}: it covers none of its services or tasks"
+            )
         env = _git_protocol_env(request)
         if operation == "info/refs":
             if kind == "receive":

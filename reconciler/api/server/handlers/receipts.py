@@ -11,12 +11,13 @@ from reconciler.api.calls import receipts as calls
 from reconciler.api.server import responses
 from reconciler.api.server.bind import bind
 from reconciler.api.server.endpoint_definitions import RequestContext
+from reconciler.api.server.error_responses import build_reading_refusal
 from reconciler.api.server.hidden_values import hide_values
-from reconciler.api.server.log_access import LogAccess
 from reconciler.api.server.views.changes import build_change_row
 from reconciler.api.types.receipts import DeployReceiptsResponse
 from reconciler.fsm.deploy_receipts import decode_receipts, export_signed_receipts, query_receipts
 from reconciler.fsm.display_messages import format_stored_reason_for_display
+from reconciler.plan.access.log_access import LogAccess
 from reconciler.plan.releases.change_history import list_cluster_changes
 
 
@@ -65,7 +66,7 @@ async def download_deploy_receipts(
     if not access.reads_everything:  # a receipt without its reason would break the chain of hashes
         receipts = await asyncio.to_thread(decode_receipts, state.receipts)
         if any(hide_values(access, item).reason != item.reason for item in receipts):
-            raise access.build_refusal("save the receipts: they quote other workloads")
+            raise build_reading_refusal(access, "save the receipts: they quote other workloads")
     return Response(
         export_signed_receipts(state.receipts, ctx.server_dependencies.cluster_key),
         media_type=call.route.download_media_type,

@@ -16,7 +16,6 @@ from reconciler.api.server.endpoint_definitions import (
     parse_bounded_duration_ms,
     read_idempotency_key,
 )
-from reconciler.api.server.log_access import LogAccess
 from reconciler.api.server.project_filter import make_project_filter
 from reconciler.api.types.rows import (
     SchedulePauseRow,
@@ -34,6 +33,7 @@ from reconciler.fsm.display_messages import format_stored_reason_for_display
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Task, TaskRun
 from reconciler.fsm.unknown_runs import may_be_running
+from reconciler.plan.access.log_access import LogAccess
 from reconciler.plan.backups.migrations import describe_run_wait_for_dump
 from reconciler.util.containment import map_contained
 

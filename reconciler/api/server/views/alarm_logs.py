@@ -8,7 +8,6 @@ from contextlib import aclosing, suppress
 
 from reconciler.alarms.alarm import Alarm
 from reconciler.api.server.endpoint_definitions import RequestContext
-from reconciler.api.server.log_access import LogAccess
 from reconciler.api.server.views.secret_masks import build_secret_mask
 from reconciler.api.types.alarms import AlarmLogLine
 from reconciler.api.types.rows import LogRow
@@ -17,6 +16,7 @@ from reconciler.executor.agent.logfile import NOTICE_STREAM
 from reconciler.executor.leader.alloc_status import is_error_line
 from reconciler.fsm.state import AllocOrRun, State
 from reconciler.fsm.state_records import TaskRun
+from reconciler.plan.access.log_access import LogAccess
 from reconciler.util.containment import contain
 from reconciler.util.terminal_styles import strip_styles
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from msgspec import UNSET, UnsetType
 
 from reconciler.api.server import responses
-from reconciler.api.server.log_access import LogAccess
 from reconciler.api.types.releases import WatchResultRow
 from reconciler.api.types.rows import (
     DeployOrigin,
@@ -16,6 +15,7 @@ from reconciler.api.types.rows import (
 from reconciler.fsm.display_messages import format_stored_reason_for_display
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, DeployTrigger
+from reconciler.plan.access.log_access import LogAccess
 from reconciler.plan.releases.change_history import list_unaffected_workloads
 from reconciler.plan.releases.watch_scope import list_covered_changes
 from reconciler.plan.releases.watch_tracker import CommitWatch

@@ -20,7 +20,6 @@ from reconciler.api.server.commit_plans import build_commit_plan_request
 from reconciler.api.server.deploy_events import DEPLOY_HEADER, parse_last_event_id
 from reconciler.api.server.endpoint_definitions import RequestContext
 from reconciler.api.server.handlers.deploys.stream import stream_deploy_events, stream_queued_deploy
-from reconciler.api.server.log_access import LogAccess
 from reconciler.api.server.lookups import require_source
 from reconciler.api.server.project_filter import make_project_filter
 from reconciler.api.server.views.deploys import build_deploy_record
@@ -33,6 +32,7 @@ from reconciler.fsm.deploy_ids import deploy_order
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, Source
 from reconciler.git.reader.reader_messages import RepositoryUnreachable
+from reconciler.plan.access.log_access import LogAccess
 from reconciler.plan.releases.cancel_holds import build_hold_of_cancel
 from reconciler.plan.releases.commit_progress import (
     find_commit_progress,

@@ -28,7 +28,6 @@ from reconciler.api.server.handlers.deploys.manifest_requests import (
 from reconciler.api.server.handlers.deploys.start import validate_rollback_target
 from reconciler.api.server.handlers.deploys.stream import stream_deploy_events
 from reconciler.api.server.hidden_values import hide_values
-from reconciler.api.server.log_access import LogAccess
 from reconciler.api.server.lookups import require_source
 from reconciler.api.server.named_commits import (
     describe_left_out_commits,
@@ -68,6 +67,7 @@ from reconciler.fsm.secret_encryption import decrypt_latest_secret_version
 from reconciler.fsm.state_records import Source
 from reconciler.git.forges.commit_status_reporter import CommitStatus, send_status_once
 from reconciler.git.repository_url import validate_branch_name
+from reconciler.plan.access.log_access import LogAccess
 from reconciler.plan.git_commit_annotations import add_git_commits_to_plan
 from reconciler.plan.plan_json import (
     AlarmPlan,

@@ -19,13 +19,13 @@ from reconciler.api.server.endpoint_definitions import RequestContext, cancel_on
 from reconciler.api.server.error_responses import error_to_problem_details
 from reconciler.api.server.frame_batching import batch_frames
 from reconciler.api.server.hidden_values import hide_values
-from reconciler.api.server.log_access import LogAccess
 from reconciler.api.sse import cancel_and_wait, encode_sse_event
 from reconciler.api.types.rows import DetachedDeployResponse, QueuedDeployRejectedEvent
 from reconciler.errors import MillError, Unavailable
 from reconciler.executor.leader.admission.predeploy_builds import ProgressCallback
 from reconciler.executor.requests import PreDeployBuildFailedError, PreDeployMessage
 from reconciler.fsm.events import BuildOutputEvent, DeployFailedEvent, Event
+from reconciler.plan.access.log_access import LogAccess
 
 
 async def start_and_respond(

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from functools import cached_property
 
-from reconciler.api.server.error_responses import ForbiddenError
 from reconciler.fsm.grant_scope import Stage
 from reconciler.fsm.project_membership import list_covered_workloads
 from reconciler.fsm.state import AllocOrRun, State
@@ -85,5 +84,5 @@ class LogAccess:
             for scope in self._scopes
         )
 
-    def build_refusal(self, action: str) -> ForbiddenError:
-        return ForbiddenError(f"this token may not {action}", hint=advise_on_scopes(self._scopes))
+    def advise(self) -> str:
+        return advise_on_scopes(self._scopes)
