@@ -144,7 +144,7 @@ mill volume verify uploads
 def list_substitutions(cluster: EndToEndCluster, directory: Path) -> dict[str, str]:
     """Return everything in which the test differs from the pages."""
     return {
-        "python:3.12-slim": f"{cluster.registry}/python:3",
+        "python:3.15-slim": f"{cluster.registry}/python:3",
         "postgres:17": f"{cluster.registry}/postgres:15",
         "localhost:4404": f"localhost:{cluster.http_port()}",
         "/var/backups/mill": str(directory / "backups"),
