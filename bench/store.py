@@ -20,7 +20,7 @@ from bench.verdicts import Summary, summarize
 
 ROUNDS_FILE, SUCCESS_FILE = "rounds.jsonl", "succeeded"
 _TRIALS = "trials"
-_PRODUCT_PATHS = ("reconciler", "requirements.lock")
+_PRODUCT_PATHS = ("reconciler", "python.lock", "requirements.lock")
 _NOT_PART_OF_A_METHOD = {"figures", "cleanup"}
 _BENCH_IMPORT_RE = re.compile(
     r"^ *(?:from|import) bench\.(\w+)|^ *from bench import (\([^)]*\)|.*)|\"bench\.(\w+)\"",
