@@ -4,7 +4,7 @@
 which takes up to 6 GB, and clones HEAD into it. The commands run with that directory as their root
 and a tmpfs at /run. The kernel and the cgroups are this machine's.
 
-The suite `testing` meets the next release's programs early. It installs mill with pip, and runs
+The suite `testing` meets the next release's programs early. It installs the package, and runs
 `mill init`, a deploy and a request in a network namespace of its own.
 """
 
@@ -19,16 +19,18 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
+from debian.build import build_package
+from reconciler.buildkitd.compiler import HOST_ARCHITECTURE
 from tests.machines.cluster import create_demo_registry
 from tests.runner.parallel import ROOT, end_at_the_first_signal
 from tests.runner.soak import DEBIAN_SUITES, run_part
 
 TARGETS = ("demo", "demo", "demo", "test")
 """The demo is repeated, because a race may show in only some of its runs."""
-BASE_PACKAGES = "ca-certificates,git,make,python3"
+BASE_PACKAGES = "ca-certificates,git,make"
 """What a user installs to get a checkout and run `make`."""
 NODE_PACKAGES = (
-    "ca-certificates,python3-venv,containerd,runc,nftables,iproute2,wireguard-tools,wireguard-go,"
+    "ca-certificates,containerd,runc,nftables,iproute2,wireguard-tools,wireguard-go,"
     "mount,tini,curl,docker-registry"
 )
 UNUSED_DIRECTORIES = ("doc", "info", "locale", "man", "zoneinfo")
@@ -47,14 +49,10 @@ exec env -i HOME=/root LANG=C.UTF-8 PATH=/usr/sbin:/usr/bin:/sbin:/bin \\
   PIP_CERT=/etc/ssl/certs/ca-certificates.crt sh -ec "$2"
 """
 """runc does not work in a chroot, so this replaces the root of a new mount namespace."""
-INSTALL_SCRIPT = """
-python3 -m venv --without-pip /opt/mill
-python3 "$(echo /usr/share/python-wheels/pip-*.whl)/pip" --python /opt/mill install \\
-  --quiet --no-compile --no-cache-dir /root/mill
-"""
+INSTALL_SCRIPT = "dpkg --install --force-depends /root/mill.deb"
+"""The first deploy needs only `NODE_PACKAGES`."""
 FIRST_DEPLOY_SCRIPT = """
-export PATH=/opt/mill/bin:$PATH PYTHONDONTWRITEBYTECODE=1
-python3 --version; nft --version; ip -Version; containerd --version; runc --version
+nft --version; ip -Version; containerd --version; runc --version
 ip link set lo up
 ip link add eth0 up type veth peer name other
 ip link set other up
@@ -108,17 +106,13 @@ def install_minimal_debian(suite: str, root: Path) -> None:
 
 
 def install_node_system(suite: str, root: Path) -> None:
-    """Install a Debian release with a node's packages into `root`, and the sources of HEAD."""
+    """Install a Debian release with a node's packages into `root`, and add mill's package."""
     options = ["--variant=apt", f"--include={NODE_PACKAGES}"]
     options += [f"--dpkgopt=path-exclude=/usr/share/{name}/*" for name in UNUSED_DIRECTORIES]
     options += [f"--aptopt={option}" for option in list_mirror_options()]
     subprocess.run(["mmdebstrap", *options, suite, root, *find_debian_mirror()], check=True)
     copy_network_settings(root)
-    paths = ("reconciler", "docs", "scripts/site_keywords.yml", "pyproject.toml", "README.md")
-    archive = subprocess.check_output(
-        ["git", "archive", "--prefix=mill/", "HEAD", *paths], cwd=ROOT
-    )
-    subprocess.run(["tar", "-x", "-C", root / "root"], input=archive, check=True)
+    build_package(HOST_ARCHITECTURE, root / "root/mill.deb")
 
 
 def copy_network_settings(root: Path) -> None:
@@ -149,7 +143,7 @@ def run_make_targets(suite: str, root: Path) -> Iterator[tuple[str, str]]:
 
 def run_first_deploy(suite: str, root: Path) -> Iterator[tuple[str, str]]:
     install_node_system(suite, root)
-    yield "pip install", run_in_root(root, INSTALL_SCRIPT)
+    yield "dpkg --install", run_in_root(root, INSTALL_SCRIPT)
     images = root.with_name("images")
     images.mkdir()
     config = (create_demo_registry(images) / "config.yml").read_text()
