@@ -16,7 +16,7 @@ from time import monotonic
 import structlog
 
 from reconciler.errors import MillError
-from reconciler.fsm.allocation_index import find_allocs_of_services, select_by_status
+from reconciler.fsm.allocation_index import find_active_allocs_of_services, select_by_status
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Allocation
 from reconciler.net.netns import NodeNetworkLayout
@@ -92,7 +92,7 @@ class ReplacedConnectionCloser:
             for alloc in chain(
                 select_by_status(allocs, {"stopping"}),
                 self._state.lingering_allocs(),
-                find_allocs_of_services(allocs, watched),
+                find_active_allocs_of_services(allocs, watched),
             )
             if alloc.standby
             or alloc.status == "stopping"

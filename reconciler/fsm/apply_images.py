@@ -39,9 +39,11 @@ def push_image(state: State, command: c.PushImage) -> State:
             "remove unused images with: mill images prune",
         )
     name = ImageName(command.repository, command.tag, state.time_ms)
-    images = {
-        digest: _without_tag(image, name) if name.tag else image
+    images = state.images | {
+        digest: _without_tag(image, name)
         for digest, image in state.images.items()
+        for other in image.names
+        if other.tag == name.tag != ""
     }
     names = images[command.digest].names if existing else ()
     if name.tag:

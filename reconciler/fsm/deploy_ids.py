@@ -6,6 +6,7 @@ restore adds a zero to the ids of the deploys that it carries over: `d-12` becom
 
 from __future__ import annotations
 
+from functools import lru_cache
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -14,8 +15,11 @@ if TYPE_CHECKING:
 _LOG_SPAN = 10**12
 """More entries than any log has."""
 BEFORE_ALL_DEPLOYS = -(2**63)
+MAX_CACHED_NUMBERS = 4096
+"""Every sort of the deploys needs the number of each."""
 
 
+@lru_cache(MAX_CACHED_NUMBERS)
 def deploy_number(deploy_id: str) -> int:
     """Return a number that is greater for a later deploy. The id "" precedes all others.
 

@@ -21,9 +21,7 @@ RELEASE_HISTORY_FORMAT = 12
 def list_sources_of_deploy(deploy: Deploy) -> set[str]:
     """Return the sources whose history includes a deploy."""
     owners = {deploy.origin.source, deploy.hold.source if deploy.hold else ""}
-    owners.update(change.owner for change in deploy.changes)
-    owners.update(change.owner for change in deploy.tasks)
-    return owners - {"", "manual"}
+    return (owners | {change.owner for change in deploy.changes + deploy.tasks}) - {"", "manual"}
 
 
 def select_deploys_to_carry(state: State) -> dict[str, Deploy]:

@@ -9,6 +9,7 @@ the volumes of other environments, and their other services.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from operator import attrgetter
 from typing import NamedTuple
 
 import msgspec
@@ -91,7 +92,7 @@ def plan_restored_services(state: State) -> RestorePlacement:
     """Return where each held volume goes. The result is empty unless data or images are missing."""
     placement = RestorePlacement()
     pending = {name for name, record in state.volumes.items() if _is_pending(state, record)}
-    if not pending and all(image.nodes for image in state.images.values()):
+    if not pending and all(map(attrgetter("nodes"), state.images.values())):
         return placement
     specs = [spec for name in sorted(state.services) if (spec := state.live_spec(name))]
     groups = sorted(

@@ -184,13 +184,12 @@ def has_confirmed_replica(
 
     The recorded status is not enough: it stays `healthy` for a while after a power cut.
     """
-    for alloc in find_allocs_of_service(state.allocations, service):
-        node = state.nodes.get(alloc.node)
-        if alloc.is_unknown and node is not None and node.reached_by:
-            return True  # only its agent is down
-        if alloc.live and alloc.status == "healthy" and is_reported_well(alloc):
-            return True
-    return False
+    replicas = list_replicas(state, service)
+    if any(alloc.status == "healthy" and is_reported_well(alloc) for alloc in replicas):
+        return True
+    unknown = (a for a in find_allocs_of_service(state.allocations, service) if a.is_unknown)
+    # If another node reaches its machine, only its agent is down.
+    return any((node := state.nodes.get(alloc.node)) and node.reached_by for alloc in unknown)
 
 
 # -- an alarm: is "down" the right word? -----------------------------------------------------------

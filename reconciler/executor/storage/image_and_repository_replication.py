@@ -221,6 +221,10 @@ class ReplicationLoopBase(msgspec.Struct):
         """Return the names of all images or git repositories that this loop replicates."""
         raise NotImplementedError
 
+    def list_changed_names(self, _previous: State, _state: State) -> Collection[str] | None:
+        """Return the items to examine between two passes over all of them, or None for all."""
+        return None
+
     def get_replication_status(self, state: State, name: str) -> ReplicationStatus:
         """Return the replication state of the named image or git repository: which nodes have it,
         which could, and how to copy it.
@@ -242,14 +246,21 @@ class ReplicationLoopBase(msgspec.Struct):
 
     async def run(self, _term: int) -> None:
         previous_names: Collection[str] | None = None
+        previous = State()
+        sweep_at = 0.0
         while True:
             state = self.ledger.state
             started_at = asyncio.get_running_loop().time()
             for deadlines in (self._retry_after, self._verified_until):
                 for key in [key for key, deadline in deadlines.items() if deadline <= started_at]:
                     del deadlines[key]
-            await self._run_logging_errors("", self.remove_expired_images_or_repositories(state))
-            for name in sorted(self.names_to_replicate(state)):
+            names = self.list_changed_names(previous, state)
+            if names is None or started_at >= sweep_at or state.nodes is not previous.nodes:
+                sweep_at = started_at + RECONCILE_INTERVAL_S
+                names = self.names_to_replicate(state)
+                expiry = self.remove_expired_images_or_repositories(state)
+                await self._run_logging_errors("", expiry)
+            for name in sorted(names):
                 current = self.ledger.state
                 if current is state or name in self.names_to_replicate(current):
                     with contain(self.item_kind, name.partition(" ")[0]):
@@ -264,6 +275,7 @@ class ReplicationLoopBase(msgspec.Struct):
                             name, self._reconcile_item(current, name, item)
                         )
             previous_names = frozenset(self.names_to_replicate(state))
+            previous = state
             await self._wait_for_change(state)
 
     async def _run_logging_errors(self, name: str, work: Coroutine[Any, Any, None]) -> None:

@@ -14,8 +14,8 @@ def find_last_git_deploy(state: State, source: str, commit: str | None = None) -
         (
             deploy
             for deploy in reversed(list_deploys_of_source(state, source))
+            if commit is None or deploy.origin.commit == commit
             if (deploy.origin.kind, deploy.origin.source) == ("git", source)
-            and commit in (None, deploy.origin.commit)
         ),
         None,
     )

@@ -81,8 +81,8 @@ def list_roll_forwards(state: State, rollback: Deploy) -> list[Deploy]:
 
 def list_rollbacks_that_allow_roll_forwards(state: State) -> tuple[Deploy, ...]:
     """Return the finished rollbacks after which a service may still roll forward."""
-    finished = (deploy for deploy in state.deploys.values() if deploy.is_finished)
-    return tuple(deploy for deploy in finished if deploy.kept_specs or deploy.reverts)
+    rollbacks = (d for d in state.deploys.values() if d.kept_specs or d.reverts)
+    return tuple(deploy for deploy in rollbacks if deploy.is_finished)
 
 
 def list_pending_roll_forwards(

@@ -6,7 +6,7 @@ passes. Pausing in proportion to its size keeps a loop's share of the processor 
 
 from __future__ import annotations
 
-from reconciler.fsm.allocation_index import select_by_status
+from reconciler.fsm.allocation_index import count_active_allocs, select_by_status
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import ENDED_STATUSES
 
@@ -19,9 +19,6 @@ MAX_PAUSE_S = 0.5
 
 def delay_between_loop_iterations_s(state: State) -> float:
     """Return the shortest time between two passes over all allocations; 0 in a small cluster."""
-    ended = (
-        *select_by_status(state.allocations, ENDED_STATUSES),
-        *select_by_status(state.runs, ENDED_STATUSES),
-    )
-    pause_s = (len(state.allocations) + len(state.runs) - len(ended)) / MAX_EXAMINED_PER_S
+    active_runs = len(state.runs) - len(select_by_status(state.runs, ENDED_STATUSES))
+    pause_s = (count_active_allocs(state.allocations) + active_runs) / MAX_EXAMINED_PER_S
     return min(pause_s, MAX_PAUSE_S) if pause_s >= MIN_PAUSE_S else 0.0

@@ -44,7 +44,7 @@ from reconciler.executor.leader.nodes.status_commands import (
 from reconciler.executor.leader.unhealthy_replicas import needs_restart
 from reconciler.executor.rpc.messages import AllocReport
 from reconciler.fsm import commands as c
-from reconciler.fsm.allocation_index import find_allocs_of_services
+from reconciler.fsm.allocation_index import find_active_allocs, find_active_allocs_of_services
 from reconciler.fsm.apply_allocations import (
     healing_blocked_reason,
     is_uncommitted_alloc_needed_for_traffic,
@@ -180,7 +180,8 @@ class AllocHealingController(msgspec.Struct):
         self._last_pass = self.ledger.state, self.agents.report_count
         worklist = self._worklist
         worklist.add_changes(self.ledger.state, self.agents, now)
-        for alloc_id in list(filter(worklist.allocs.__contains__, self.ledger.state.allocations)):
+        allocs = self.ledger.state.allocations if worklist.allocs else ()
+        for alloc_id in list(filter(worklist.allocs.__contains__, allocs)):
             # Look it up again: an earlier command in this loop may have changed or stopped it.
             alloc = self.ledger.state.allocations.get(alloc_id)
             if (
@@ -466,8 +467,8 @@ class AllocHealingController(msgspec.Struct):
         state = self.ledger.state
         names = self._worklist.services
         occupied_by_service: dict[str, dict[int, str]] = {}
-        for alloc in find_allocs_of_services(state.allocations, names):
-            if alloc.live and alloc.status not in ENDED_STATUSES:
+        for alloc in find_active_allocs_of_services(state.allocations, names):
+            if alloc.live:
                 occupied_by_service.setdefault(alloc.service, {})[alloc.slot] = alloc.node
         restores = RestorePlacement()
         with contain("section", "restore placement"):
@@ -554,9 +555,8 @@ class AllocHealingController(msgspec.Struct):
 
         They are stopped once the old allocations serve again, or if they fail.
         """
-        for alloc in list(
-            filter(attrgetter("is_routed_early"), self.ledger.state.allocations.values())
-        ):
+        active = find_active_allocs(self.ledger.state.allocations)
+        for alloc in filter(attrgetter("is_routed_early"), active):
             if alloc.live or alloc.standby:
                 continue  # it has the mark only because it restarted just after its deploy's switch
             with contain("replacement", alloc.id):

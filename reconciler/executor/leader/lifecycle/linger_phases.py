@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from reconciler.executor.leader.agent_connections import AgentConnection, AgentPool
 from reconciler.fsm import commands as c
-from reconciler.fsm.allocation_index import find_allocs_of_services
+from reconciler.fsm.allocation_index import find_active_allocs_of_services
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Allocation, LingerPhase
 from reconciler.language.spec import DEFAULT_STOP_TIMEOUT_MS
@@ -39,7 +39,7 @@ def list_standby_changes(state: State, requested: set[str], now_ms: int) -> list
     deploys = state.deploys_in_post_deploy_watch()
     services = {change.service for deploy in deploys for change in deploy.changes}
     commands = []
-    for alloc in find_allocs_of_services(state.allocations, services):
+    for alloc in find_active_allocs_of_services(state.allocations, services):
         live = state.live_revision(alloc.service)
         if not alloc.standby or live is None:
             continue
