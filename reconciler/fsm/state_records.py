@@ -559,6 +559,8 @@ class ServiceChange(
     extends its minimal `watch_ms` to that."""
     was_failing: bool = ignorable_by_older_nodes(False)
     """The old version was crashing or unhealthy too, so the default watch counts only requests."""
+    fallback_revisions: tuple[int, ...] = ignorable_by_older_nodes(())
+    """The revisions to which the replaced one would go back, if it has not passed its watch."""
     rejected_secrets: tuple[PinnedSecretVersion, ...] = ignorable_by_older_nodes(())
     """See `Service`. If it is empty, the service keeps its list."""
 

@@ -132,6 +132,25 @@ def test_heir_without_a_watch_gets_none_but_a_failure_is_reported(
         ] * is_bad
 
 
+@pytest.mark.parametrize(("between", "restored"), [("hotfix", "v3"), ("database", "v2")])
+def test_long_chain_goes_back_as_far_as_it_may(
+    site: PlainSite, between: str, restored: str
+) -> None:
+    stack = site.stack
+    site.release("v2", "app", "blog")
+    if between == "hotfix":
+        stack.edit("v3", "app", "blog")
+        assert not stack.run("mill deploy --yes").code
+    else:
+        site.release("v3", "blog", "db")
+    stack.faults["worker", "w1"] = CRASH
+    for number in range(1, 9):
+        site.release(f"w{number}")
+    stack.settle(600)
+    assert not stack.has_container("worker", "w1")
+    assert site.list_running("worker") == [restored]
+
+
 def test_inherited_worker_does_not_undo_a_hotfix(site: PlainSite) -> None:
     stack = site.stack
     stack.faults["worker", "v2"] = CRASH

@@ -51,7 +51,7 @@ class HotfixOverlapTracker:
             if watched.handover:
                 end_ms = watched.handover.ended_ms
             if watched.watch_until_ms or watched.awaits_heir or deploy.started_ms < end_ms:
-                self._by_watch[watched.id] += started
+                self._by_watch[watched.id] = [*self._by_watch[watched.id], *started]
         inherited = (self._by_watch.get(key, ()) for key in {*deploy.inherited.values()})
         self._by_watch[deploy.id] = [*self.running.values(), *chain.from_iterable(inherited)]
 
@@ -81,6 +81,10 @@ class HotfixOverlapTracker:
     def is_masked(self, watched: Deploy, commit: Deploy) -> bool:
         """Return True if a watch saw a hotfix that is not part of the commit of a deploy."""
         return any(self._masks(period, commit) for period in self._by_watch[watched.id])
+
+    @property
+    def has_masked_any(self) -> bool:
+        return any(self._by_watch.values())
 
     def _masks(self, period: HotfixPeriod, commit: Deploy) -> bool:
         if period.end is not None and period.is_committed:

@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
+from itertools import chain, pairwise
 
 from reconciler.fsm.deploy_ids import deploy_number, deploy_order
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy
 from reconciler.plan.releases.watch_scope import (
+    can_inherit,
     find_covered_change,
     has_passed_early,
     is_replacement,
 )
+
+MAX_FALLBACK_REVISIONS = 4
 
 
 def iter_unproven_deploys(state: State, service: str, before: str = "") -> Iterator[Deploy]:
@@ -20,11 +24,8 @@ def iter_unproven_deploys(state: State, service: str, before: str = "") -> Itera
 
     The newest comes first. With `before`, go back from the version that this deploy replaced.
     """
-    if not any(d.replaced_versions or d.watch_until_ms for d in state.deploys.values()):
-        return
     undone_from = deploy_number(before) if before else math.inf
-    deploys = (deploy for deploy in state.deploys.values() if deploy.find_service_change(service))
-    for deploy in sorted(deploys, key=deploy_order, reverse=True):
+    for deploy in sorted(state.deploys.values(), key=deploy_order, reverse=True):
         change = deploy.find_service_change(service)
         if change is None or not deploy.committed or deploy_order(deploy) >= undone_from:
             continue
@@ -46,10 +47,31 @@ def find_unproven_predecessor(state: State, deploy: Deploy, service: str) -> Dep
     return next(iter_unproven_deploys(state, service, deploy.id), None)
 
 
-def list_last_proven_revisions(state: State, service: str) -> list[int]:
-    """Return the number of the revision to which a service's unproven versions would go back."""
-    changes = [d.find_service_change(service) for d in iter_unproven_deploys(state, service)]
-    return [change.from_revision for change in changes[-1:] if change]
+def list_fallback_revisions(state: State, service: str) -> tuple[int, ...]:
+    """Return the revisions to which a service's unproven versions would go back, the newest first.
+
+    Deploys that have handed their watches on to each other go back together.
+    """
+    numbers: list[int] = []
+    for deploy, earlier in pairwise(chain(iter_unproven_deploys(state, service), [None])):
+        if deploy is None or (change := deploy.find_service_change(service)) is None:
+            break
+        if earlier is None or not _has_bequeathed(state, earlier, deploy):
+            numbers.append(change.from_revision)
+        if earlier and change.fallback_revisions:  # so a long chain need not be walked again
+            numbers += change.fallback_revisions
+            break
+    return tuple(numbers[:MAX_FALLBACK_REVISIONS])
+
+
+def _has_bequeathed(state: State, earlier: Deploy, later: Deploy) -> bool:
+    """Return True if a deploy's watch has passed to `later`, directly or through other heirs."""
+    while deploy_order(earlier) < deploy_order(later):
+        heir = state.deploys.get(earlier.handover.heir) if earlier.handover else None
+        if heir is None or heir is earlier or not can_inherit(heir, earlier):
+            return False
+        earlier = heir
+    return earlier is later
 
 
 def _lacks_pass(state: State, deploy: Deploy, service: str) -> bool:

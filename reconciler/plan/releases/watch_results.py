@@ -4,11 +4,11 @@ watch.
 
 from __future__ import annotations
 
-from reconciler.fsm.deploy_ids import deploy_number
+from reconciler.fsm.deploy_ids import deploy_order
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy
 from reconciler.plan.releases.history import find_release_history, has_taken_effect
-from reconciler.plan.releases.watch_tracker import CommitWatch, find_service_result, record_watches
+from reconciler.plan.releases.watch_tracker import CommitWatch, decides_result, find_service_result
 
 
 def find_watches_of_commits(state: State, source: str) -> dict[str, CommitWatch]:
@@ -25,9 +25,12 @@ def list_interrupted_watches(state: State) -> list[CommitWatch]:
     if not any(deploy.watch_interruption for deploy in state.deploys.values()):
         return []
     last_watches: dict[str, Deploy] = {}
-    for deploy in sorted(state.deploys.values(), key=lambda deploy: deploy_number(deploy.id)):
-        if has_taken_effect(deploy) and not (deploy.reverted_by or deploy.reverts):
-            record_watches(state, last_watches, deploy)
+    unseen = set(state.services)
+    for deploy in sorted(state.deploys.values(), key=deploy_order, reverse=True):
+        names = unseen & {*(change.service for change in deploy.changes), *deploy.inherited}
+        if names and has_taken_effect(deploy) and not (deploy.reverted_by or deploy.reverts):
+            unseen -= {name for name in names if decides_result(state, deploy, name)}
+            last_watches |= dict.fromkeys(names - unseen, deploy)
     services: dict[str, list[str]] = {}
     for name, deploy in sorted(last_watches.items()):
         if find_service_result(state, deploy, name) != "interrupted":

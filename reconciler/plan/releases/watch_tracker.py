@@ -76,7 +76,11 @@ class WatchTracker:
         if deploy.reverts:
             self._commit = origin.commit or self._commit
             return
-        record_watches(self._state, self.last_watches, deploy, self._source)
+        for name in (*_list_replaced_services(deploy, self._source), *deploy.inherited):
+            if find_service_result(self._state, deploy, name):
+                self.last_watches[name] = deploy
+            elif decides_result(self._state, deploy, name):
+                self.last_watches.pop(name, None)
         if is_commit:
             self._commit = origin.commit
         elif deploy.hold is not None and deploy.hold.commit:
@@ -106,9 +110,8 @@ class WatchTracker:
 
     def list_masked_watches(self) -> dict[str, MaskedWatch]:
         """Return the watches that are no evidence for their commits, by commit."""
-        return {
-            commit: item for commit in self.results if (item := self._find_masked_watch(commit))
-        }
+        commits = self.results if self.hotfixes.has_masked_any else ()
+        return {commit: item for commit in commits if (item := self._find_masked_watch(commit))}
 
     def _find_masked_watch(self, commit: str) -> MaskedWatch | None:
         if self.results[commit].result == "failed":
@@ -129,11 +132,11 @@ class WatchTracker:
         }
 
 
-def _list_replaced_services(deploy: Deploy, owner: str = "") -> list[str]:
+def _list_replaced_services(deploy: Deploy, owner: str) -> list[str]:
     return [
         change.service
         for change in deploy.changes
-        if owner in ("", change.owner) and is_replacement(change)
+        if change.owner == owner and is_replacement(change)
     ]
 
 
@@ -156,17 +159,13 @@ def find_service_result(state: State, deploy: Deploy, service: str) -> WatchResu
     return "interrupted" if is_shown else None
 
 
-def record_watches(
-    state: State, last_watches: dict[str, Deploy], deploy: Deploy, owner: str = ""
-) -> None:
-    """Record in `last_watches`, for each service, the deploy whose watch covers its running
-    version.
-    """
-    for name in (*_list_replaced_services(deploy, owner), *deploy.inherited):
-        if find_service_result(state, deploy, name):
-            last_watches[name] = deploy
-        elif deploy.origin.kind != "restart":  # a restart keeps the version
-            last_watches.pop(name, None)
+def decides_result(state: State, deploy: Deploy, service: str) -> bool:
+    """Return True if a deploy's watch, or its lack of one, supersedes a service's earlier watch."""
+    change = deploy.find_service_change(service)
+    if service not in deploy.inherited and not (change and is_replacement(change)):
+        return False
+    # A restart keeps the version.
+    return deploy.origin.kind != "restart" or bool(find_service_result(state, deploy, service))
 
 
 def _combine_watches(state: State, last_watches: dict[str, Deploy]) -> CommitWatch | None:

@@ -38,9 +38,9 @@ from reconciler.plan.releases.obstacles import CandidateCommit, list_obstacles
 from reconciler.plan.releases.sync_requests import SyncOptions
 from reconciler.plan.releases.versions import get_version
 from reconciler.plan.releases.watch_scope import (
+    can_inherit,
     find_covered_change,
     get_origin_of_service,
-    is_emergency,
     is_hotfix_change,
     is_replacement,
     list_deploys_with_heir,
@@ -81,23 +81,6 @@ def make_handover(state: State, watched: Deploy, reason: str, heir: str) -> EndD
         recorded = HandedOverFailure(failure.service, failure.reason, watched.started_ms)
         handover = replace(handover, failures=(recorded,))
     return replace(make_early_watch_end(state, watched, reason, has_failed=True), handover=handover)
-
-
-def can_inherit(heir: Deploy, earlier: Deploy) -> bool:
-    """Return True if a deploy's watch judges the services of an earlier watch that it has ended.
-
-    Their failure reverts both deploys. So the heir must continue the earlier release, and must not
-    be a hotfix, a rollback or a deploy without a watch.
-    """
-    kinds = {heir.origin.kind, earlier.origin.kind}
-    if not heir.watch_period_ms or kinds - {"git", "manual"}:
-        return False
-    if is_emergency(heir.origin, heir.changes):
-        return False
-    if earlier.handover is None or earlier.handover.only_reports or not earlier.replaced_versions:
-        return False
-    is_same_source = heir.origin.source == earlier.origin.source != ""
-    return is_same_source or bool(affected_workloads(heir) & affected_workloads(earlier))
 
 
 def find_inherited_services(state: State, heir: Deploy) -> dict[str, str]:

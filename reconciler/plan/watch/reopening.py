@@ -31,13 +31,14 @@ from reconciler.plan.releases.unproven_deploys import (
 )
 from reconciler.plan.releases.versions import get_version
 from reconciler.plan.releases.watch_scope import (
+    can_inherit,
     is_replacement,
     list_deploys_with_heir,
     list_watched_services,
 )
 from reconciler.plan.spec_commands import build_store_spec_commands
 from reconciler.plan.stateful_services import stops_first_for_data
-from reconciler.plan.watch.handover import can_inherit, is_in_way_of_revert
+from reconciler.plan.watch.handover import is_in_way_of_revert
 from reconciler.plan.watch.planner import WATCH_DEFAULTS_FORMAT
 
 
