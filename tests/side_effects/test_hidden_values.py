@@ -5,16 +5,19 @@ Each private place of the project `clinic` has a marker. The calls come from the
 
 from __future__ import annotations
 
+import ast
 import itertools
 import json
 import re
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import httpx
 import pytest
 from msgspec.structs import replace
 
+import reconciler.executor
 from reconciler.api.server.app import CALLS
 from reconciler.fsm import commands as c
 from tests.releases.user import User, send_request
@@ -265,3 +268,16 @@ def test_container_stays_with_its_project_after_another_has_taken_its_name(clini
         assert "may not read" not in first.run(f"mill logs {container}").text
     for user, command in ((first, "true private-run"), (second, "(hidden)")):
         assert user.get_json(f"/v1/tasks/{run}")["command"] == command
+
+
+def test_every_command_that_starts_a_container_or_a_deploy_records_its_stage() -> None:
+    calls = [
+        (f"{path.name}:{node.lineno}", {keyword.arg for keyword in node.keywords})
+        for path in Path(reconciler.executor.__path__[0]).rglob("*.py")
+        for node in ast.walk(ast.parse(path.read_text()))
+        if isinstance(node, ast.Call)
+        and ast.unparse(node.func).removeprefix("c.")
+        in ("ScheduleAlloc", "StartRun", "StartDeploy")
+    ]
+    assert calls
+    assert [place for place, keywords in calls if "records_stage" not in keywords] == []

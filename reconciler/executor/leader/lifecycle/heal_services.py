@@ -538,6 +538,7 @@ class AllocHealingController(msgspec.Struct):
                     node=node,
                     slot=slot,
                     revision=revision.number,
+                    records_stage=True,
                 )
             )
             state = self.ledger.state
