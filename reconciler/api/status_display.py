@@ -1,12 +1,19 @@
-"""Name the states of runs, volumes, certificates and deploys, for both the CLI and web UI."""
+"""Name the states of runs, volumes, routes and deploys, for both the CLI and web UI."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from reconciler.api.types.rows import DeployRecord, RouteRow, TaskRunRow
+    from reconciler.api.types.rows import DeployRecord, PublishedPortRow, RouteRow, TaskRunRow
     from reconciler.api.types.volumes import VolumeRow
+
+_PROTECTION_WORDS = {"auth": "password", "forward_auth": "forward auth", "allow": "allowlist"}
+
+
+def is_run_active(run: TaskRunRow) -> bool:
+    """Return whether a run has not ended, or may still be running on a node that is down."""
+    return run.unknown or run.status not in ("stopped", "failed", "lost")
 
 
 def classify_run(run: TaskRunRow) -> str:
@@ -14,6 +21,14 @@ def classify_run(run: TaskRunRow) -> str:
     if run.unknown:
         return "unknown"
     return "succeeded" if run.status == "stopped" and run.exit_code == 0 else run.status
+
+
+def describe_run_result(run: TaskRunRow) -> str:
+    """Return a run's status with its reason, such as `failed: timed out after 1m`."""
+    result = classify_run(run)
+    if run.reason.startswith(result):
+        return run.reason
+    return f"{result}: {run.reason}" if run.reason else result
 
 
 def classify_volume(volume: VolumeRow) -> str:
@@ -29,6 +44,25 @@ def describe_certificate(route: RouteRow) -> str:
         return route.certificate_by or f"{origin}: not served"
     state = "expired" if route.certificate_expired else "until"
     return f"{origin}, {state} {route.certificate_ends[:10]}"
+
+
+def describe_diverted_traffic(route: RouteRow) -> str:
+    """Describe where a route sends requests other than to its service, or return ""."""
+    if route.closed:
+        return "closed with 503: see mill alarms"
+    if route.redirect:
+        return f"redirected to {route.redirect}"
+    if route.maintenance:
+        return "the maintenance page"
+    return ", ".join(f"{percent}% to {name}" for name, percent in (route.split or {}).items())
+
+
+def describe_protection(row: RouteRow | PublishedPortRow) -> str:
+    """Describe what keeps visitors out of a route or a port, or return "" if it is public."""
+    words = dict(_PROTECTION_WORDS)
+    if open_paths := getattr(row, "open_paths", ()):
+        words["auth"] += f" (except {' and '.join(open_paths)})"
+    return ", ".join(words.get(name, name) for name in row.protection or ())
 
 
 def list_outages(record: DeployRecord) -> list[str]:

@@ -4,23 +4,28 @@ equivalent command.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from urllib.parse import unquote
 
 import msgspec
+from msgspec import UNSET
 from msgspec.structs import replace
 
+from reconciler.api.status_display import is_run_active
 from reconciler.api.types.hotfixes import HotfixRow
 from reconciler.api.types.pipelines import StageRow
 from reconciler.api.types.plans import DeployPlanResponse, ServiceRollbackPlanResponse
-from reconciler.api.types.rows import NodeRow, RevisionRow, ServiceResponse, TaskRow
+from reconciler.api.types.rows import (
+    NodeForecastRow,
+    NodeRow,
+    RevisionRow,
+    ServiceResponse,
+    TaskRow,
+    TaskRunRow,
+)
 from reconciler.api.types.sources import SourceRow
 from reconciler.api.types.volumes import VolumeBackupRow, VolumeResponse
 from reconciler.plan.plan_json import ServicePlan, TaskPlan
-from reconciler.ui.capacity import (
-    count_extra_replicas_that_fit,
-    find_capacity_shortages_after_node_loss,
-    services_with_volumes_on_node,
-)
 from reconciler.ui.cluster_snapshot import ClusterSnapshot
 from reconciler.ui.deploy_views import DeployView
 from reconciler.ui.form_actions import FormCall, build_form_call
@@ -129,7 +134,7 @@ def build_service_action_buttons(
                 is_primary=service.is_stopped,
                 can_rehearse=True,
                 steps=(
-                    *_describe_replica_size(state, service),
+                    *_describe_replica_size(service),
                     "Scaling up keeps the running replicas. Scaling down stops the newest.",
                     "The next release of the service returns to the number in its manifest.",
                     "A stop in production without a reason sends a reminder after an hour.",
@@ -145,15 +150,15 @@ def build_service_action_buttons(
     return [_add_rollback_plan(rollback, name, rollback_plan), *actions]
 
 
-def _describe_replica_size(state: ClusterSnapshot, service: ServiceResponse) -> list[str]:
-    if not service.allocations:
-        return [f"{service.name} has no replica now."]
-    alloc = service.allocations[0]
-    cores = "" if alloc.cpu_is_default else f"{alloc.cpu:g} cores and "
-    return [
-        f"Each replica reserves {cores}{format_approximate_size(alloc.memory)}. "
-        f"The cluster has capacity for {count_extra_replicas_that_fit(state, alloc)} more."
-    ]
+def _describe_replica_size(service: ServiceResponse) -> list[str]:
+    size = f"{service.name} has no replica now."
+    if service.allocations:
+        alloc = service.allocations[0]
+        cores = "" if alloc.cpu_is_default else f"{alloc.cpu:g} cores and "
+        size = f"Each replica reserves {cores}{format_approximate_size(alloc.memory)}."
+    if service.extra_replicas is UNSET:
+        return [size]
+    return [f"{size} The scheduler can place {service.extra_replicas or 'no'} more."]
 
 
 def _add_rollback_plan(
@@ -227,12 +232,11 @@ def _format_commit(revision: RevisionRow | ServiceResponse) -> str:
     return f"{revision.commit[:7]} {revision.subject or ''}" if revision.commit else "none"
 
 
-def build_node_action_buttons(state: ClusterSnapshot, node: NodeRow) -> list[ActionButton]:
+def build_node_action_buttons(node: NodeRow, drain: NodeForecastRow | None) -> list[ActionButton]:
     """Return the web UI's drain or undrain button for a node, or an empty list if the node
     is down.
     """
     name = node.name
-    count = node.allocations
     if node.status == "down":
         return []
     if node.status == "draining":
@@ -246,25 +250,12 @@ def build_node_action_buttons(state: ClusterSnapshot, node: NodeRow) -> list[Act
                 steps=("Marks the node as schedulable. Existing allocations do not move back.",),
             )
         ]
-    pinned = services_with_volumes_on_node(state, node)
-    shortages = find_capacity_shortages_after_node_loss(state, node)
-    moves = choose_singular_or_plural(range(count), "moves", "move")
-    steps = [
-        f"{format_count(count, 'allocation')} {moves} to other nodes. Replacements start first."
-    ]
-    if pinned:
-        steps.append(
-            f"{join_names(pinned)} {choose_singular_or_plural(pinned, 'stops', 'stop')} while the "
-            "volume data is moved."
-        )
-    steps.append(
-        f"The other nodes have insufficient {join_names(shortages)}. Allocations that cannot be "
-        "placed stay on this node."
-        if shortages
-        else "The other nodes have enough capacity."
-    )
-    if len(state.nodes) == 1:
-        steps = ["There is no other node, so the allocations stay on this node."]
+    steps = ["The services move to other nodes, if those can take them."]
+    if drain is not None:
+        steps = [f"{key} cannot move, and stays: {why}." for key, why in drain.stranded.items()]
+        steps += (f"{outage}." for outage in drain.outages)
+        if not drain.stranded:
+            steps.insert(0, "The other nodes can take everything that runs on this node.")
     return [
         ActionButton(
             name="Drain",
@@ -272,7 +263,7 @@ def build_node_action_buttons(state: ClusterSnapshot, node: NodeRow) -> list[Act
             expected=None,
             command=f"mill drain {name}",
             submit_label=f"Drain {name}",
-            steps=(*steps, "The node stays unschedulable until you undrain it."),
+            steps=(*steps, "The node gets no new containers until you undrain it."),
         )
     ]
 
@@ -495,6 +486,28 @@ def build_deploy_action_buttons(deploy: DeployView) -> list[ActionButton]:
         if deploy.is_running
         else []
     )
+
+
+def build_stop_buttons(runs: Iterable[TaskRunRow]) -> list[ActionButton]:
+    """Return a Stop button for each run that may still be running."""
+    return [
+        ActionButton(
+            name=f"Stop {run.id}",
+            path=f"/tasks/{run.id}/stop",
+            expected=None,
+            command=f"mill kill {run.id}",
+            submit_label="Stop run",
+            steps=(
+                f"Gives up the run, so that its task can run again. {run.node} is down, and may "
+                "still run it until it returns."
+                if run.unknown
+                else "Sends SIGTERM, and SIGKILL if the run does not exit in time.",
+                *([f"Deploy {run.deploy} fails if it waits for this run."] if run.deploy else []),
+            ),
+        )
+        for run in runs
+        if is_run_active(run)
+    ]
 
 
 def build_task_action_buttons(task: TaskRow) -> list[ActionButton]:

@@ -103,6 +103,7 @@ class EnvironmentIndex:
             services=tuple(row for row in state.services if self.of_workload(row.name) == name),
             tasks=tuple(row for row in state.tasks if self.of_workload(row.name) == name),
             routes=tuple(row for row in state.routes if self.of_workload(row.service) == name),
+            ports=tuple(row for row in state.ports if self.of_workload(row.service) == name),
             sources=tuple(row for row in state.sources if self.of_source(row.name) == name),
             deploys=tuple(row for row in state.deploys if self.of_deploy(row) == name),
             running=tuple(row for row in state.running if self.of_deploy(row) == name),

@@ -14,7 +14,7 @@ import msgspec
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 from msgspec.structs import asdict, replace
 
-from reconciler.api.status_display import classify_run, classify_volume
+from reconciler.api.status_display import classify_volume, describe_protection, describe_run_result
 from reconciler.ui import assets, formatting, pipelines
 from reconciler.ui.alarm_cards import (
     RANK_OUTAGE,
@@ -54,8 +54,9 @@ templates = Environment(
 )
 templates.tests["allowed"] = lambda button, may_make: may_make(button.call)
 templates.filters.update(
-    run_result=classify_run,
+    run_result=describe_run_result,
     volume_status=classify_volume,
+    protection=describe_protection,
     run_icon=formatting.get_run_icon,
     badges=pipelines.list_badges,
     repository_name=formatting.repository_name,

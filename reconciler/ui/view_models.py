@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 from msgspec.structs import replace
 
 from reconciler.api.hotfix_display import HotfixSummary, summarize_hotfixes
 from reconciler.api.source_display import describe_drift, reword_for_person
-from reconciler.api.status_display import describe_certificate
+from reconciler.api.status_display import describe_certificate, describe_diverted_traffic
 from reconciler.api.types.pipelines import StageRow
 from reconciler.api.types.rows import (
     HostCertificateRow,
+    NodeForecastRow,
     ReplicaCounts,
     RouteRow,
     ServiceRow,
@@ -107,15 +108,18 @@ def services_waiting_for_volume(state: ClusterSnapshot) -> dict[str, str]:
     }
 
 
-class RouteView(msgspec.Struct, frozen=True):
-    """A route. `fault` is "closed", or a state of its service, such as "down" or "slow".
+_ROUTE_ICONS = ("bad", "warn", "intentional", "ok")
+"""The worst comes first."""
 
-    `certificate` describes its certificate as `mill routes` does.
-    """
+
+class RouteView(msgspec.Struct, frozen=True, kw_only=True):
+    """A route, in the words of `mill routes`. `faults` has the failures of its services."""
 
     row: RouteRow
-    fault: str
+    icon: str
+    diversion: str
     certificate: str
+    faults: list[str]
 
 
 class HostView(msgspec.Struct, frozen=True, kw_only=True):
@@ -125,31 +129,50 @@ class HostView(msgspec.Struct, frozen=True, kw_only=True):
     remaining_percent: float
     routes: list[RouteView]
 
+    @property
+    def icon(self) -> str:
+        return min((route.icon for route in self.routes), key=_ROUTE_ICONS.index)
+
+    @property
+    def problems(self) -> list[str]:
+        texts = (
+            text for item in self.routes for text in (*item.faults, *(item.row.warnings or ()))
+        )
+        return list(dict.fromkeys(texts))
+
 
 def build_route_views(state: ClusterSnapshot) -> list[RouteView]:
-    serving = {
-        row.subject: "slow" if row.what.startswith(f"{row.subject} is slow") else "unhealthy"
-        for row in state.alarms
-        if row.what.startswith((f"{row.subject} is slow", f"{row.subject} is unhealthy"))
-    }
     faults = {
-        **{row.subject: "failing requests" for row in state.alarms if row.kind == AlarmKind.ERRORS},
-        **{service.name: "down" for service in state.services if not service.replicas.healthy},
-        **serving,
-        **{service.name: "stopped" for service in state.services if service.is_stopped},
+        row.name: [f"{row.name} {'is stopped' if row.is_stopped else 'has no healthy replica'}"]
+        for row in state.services
+        if not row.replicas.healthy
     }
-    return [
-        RouteView(
-            route,
-            "closed" if route.closed else faults.get(route.service, ""),
-            describe_certificate(route),
-        )
-        for route in state.routes
-    ]
+    alarms: dict[str, list[str]] = {}
+    for row in state.alarms:
+        if row.kind in (AlarmKind.SERVICE, AlarmKind.ERRORS) and row.severity == "now":
+            alarms.setdefault(row.subject, []).append(row.what)
+    return [_build_route_view(route, faults | alarms) for route in state.routes]
+
+
+def _build_route_view(route: RouteRow, faults_by_service: Mapping[str, list[str]]) -> RouteView:
+    services = () if route.redirect or route.maintenance else (route.service, *(route.split or ()))
+    faults = [fault for name in services for fault in faults_by_service.get(name, ())]
+    icon = "intentional" if route.maintenance else "ok"
+    if faults or route.closed or route.certificate_expired:
+        icon = "bad"
+    elif route.warnings or route.certificate_error:
+        icon = "warn"
+    return RouteView(
+        row=route,
+        icon=icon,
+        diversion=describe_diverted_traffic(route),
+        certificate=describe_certificate(route),
+        faults=faults,
+    )
 
 
 def build_host_views(state: ClusterSnapshot) -> list[HostView]:
-    """Return the hosts of all routes, those with a certificate error first."""
+    """Return the hosts of all routes, those with a problem first."""
     certificates = {certificate.host: certificate for certificate in state.certificates}
     hosts = []
     routes = build_route_views(state)
@@ -167,7 +190,7 @@ def build_host_views(state: ClusterSnapshot) -> list[HostView]:
                 routes=[route for route in routes if route.row.host == name],
             )
         )
-    return sorted(hosts, key=lambda host: not host.certificate.error)
+    return sorted(hosts, key=lambda host: _ROUTE_ICONS.index(host.icon))
 
 
 # -- sources ---------------------------------------------------------------------------------------
@@ -305,25 +328,30 @@ _EVEN_MINUTE_STEPS = {f"*/{step}" for step in range(1, 60) if 60 % step == 0}
 
 
 class NodeView(msgspec.Struct, frozen=True, kw_only=True):
-    """A node. `effect_of_loss` says what happens to its allocations if it fails."""
+    """A node. `forecast` is that of its drain while it drains, and otherwise of its failure."""
 
     memory: capacity.NodeMemoryBar
-    effect_of_loss: str
+    forecast: NodeForecastRow | None
     related_alarms: list[AlarmCard]
     buttons: list[ActionButton]
 
 
-def build_node_views(state: ClusterSnapshot, cards: Sequence[AlarmCard]) -> list[NodeView]:
+def build_node_views(
+    state: ClusterSnapshot,
+    cards: Sequence[AlarmCard],
+    failures: Mapping[str, NodeForecastRow],
+    drains: Mapping[str, NodeForecastRow],
+) -> list[NodeView]:
     return [
         NodeView(
             memory=bar,
-            effect_of_loss=capacity.describe_node_loss(state, bar.node),
+            forecast=(drains if bar.node.status == "draining" else failures).get(bar.node.name),
             related_alarms=[
                 card
                 for card in cards
                 if card.icon == "bad" and card.link[0] == f"/nodes#{bar.node.name}"
             ],
-            buttons=action_buttons.build_node_action_buttons(state, bar.node),
+            buttons=action_buttons.build_node_action_buttons(bar.node, drains.get(bar.node.name)),
         )
         for bar in capacity.build_node_memory_bars(state)
     ]
@@ -381,13 +409,17 @@ class TaskView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def build_task_view(state: ClusterSnapshot, task: TaskRow) -> TaskView:
+    runs = [run for run in state.runs if run.name == task.name]
     return TaskView(
         row=task,
         schedule=describe_schedule(task),
-        marks=[(run.started_at, get_run_icon(run)) for run in state.runs if run.name == task.name],
+        marks=[(run.started_at, get_run_icon(run)) for run in runs],
         has_failed=task.last is not None and get_run_icon(task.last) == "bad",
         duration_s=measure_run_duration_s(task.last) if task.last else None,
-        buttons=action_buttons.build_task_action_buttons(task),
+        buttons=[
+            *action_buttons.build_stop_buttons(runs),
+            *action_buttons.build_task_action_buttons(task),
+        ],
     )
 
 
@@ -395,12 +427,14 @@ def describe_schedule(task: TaskRow) -> str:
     """Describe when a task runs: `daily at 07:00, Europe/Berlin`. Other cron expressions are shown
     as is.
     """
-    if task.paused:
-        return f"paused by {task.paused.by}"
-    if task.run:
-        return f"{task.run} a deploy that changes it"
-    if not task.schedule:
-        return "on demand"
+    triggers = (
+        task.run and f"{task.run} a deploy that changes it",
+        task.schedule and _describe_cron(task),
+    )
+    return ", and ".join(filter(None, triggers)) or "on demand"
+
+
+def _describe_cron(task: TaskRow) -> str:
     zone = f", {task.timezone}" if task.timezone != "UTC" else " UTC"
     match task.schedule.split():
         case [minute, "*", "*", "*", "*"] if minute in _EVEN_MINUTE_STEPS:

@@ -67,6 +67,7 @@ async def test_service_row_has_the_documented_fields(
         "ended": [],
         "port": 3000,
         "strategy": "auto",
+        "extra_replicas": 30,
     }
     assert (await api.get("/v1/services/nope")).status_code == 404
 

@@ -105,7 +105,7 @@ KINDS = {
 READS = """
     CheckLiveness CheckReadiness CreateLoginLink DownloadClusterCa DownloadDeployReceipts
     DownloadOpenApi EndBrowserSession
-    ExportClusterFile ExportMetrics FindHotfixBase FollowDeploy ListAlarmHistory
+    ExportClusterFile ExportMetrics FindHotfixBase FollowDeploy ListAlarmHistory ListNodeForecasts
     ListAlarms ListChanges ListDeploys ListEvents ListHostFolders ListHotfixes ListImages ListNodes
     ListPipelines ListRegistries ListReleases ListReportedChecks ListRoutes ListSecrets ListServices
     ListSources ListTasks ListVolumes PlanClusterFile PlanRollbackWithData

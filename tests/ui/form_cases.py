@@ -198,6 +198,7 @@ class FormCluster:
         )
         await api.post("/v1/tasks/prune-photos/pause")
         running = (await api.post("/v1/services/web-photos/restart?detach=true")).json()["id"]
+        run = (await api.post("/v1/tasks/spawn", json={"task": "prune-photos"})).json()["id"]
         await propose(c.DrainNode("node-1"))
         await self.sample.fail_node("node-3")
         await api.put("/v1/alarms/source:shop/silence", json={"for": "1h"})
@@ -221,6 +222,7 @@ class FormCluster:
             FormCase(
                 f"/deploys/{running}/cancel", PROJECT_TOO, lambda s: s.deploys[running].failure
             ),
+            FormCase(f"/tasks/{run}/stop", PROJECT_TOO, lambda s: s.runs[run].status != "pending"),
             FormCase("/nodes/node-1/undrain", ADMIN, lambda s: s.nodes["node-1"].status == "ready"),
             FormCase(
                 "/volumes/thumbs/forget",

@@ -380,4 +380,4 @@ async def test_task_list_renders_while_a_task_runs(sample: SampleCluster) -> Non
         c.SetRunStatus(run="stock-now", status="running", was="pending"),
     ):
         await sample.ledger.propose_command(command)
-    assert "Last run: running." in await read_main(await sign_in(sample.cluster), "/tasks")
+    assert ": running." in await read_main(await sign_in(sample.cluster), "/tasks")

@@ -264,4 +264,4 @@ async def test_log_of_a_run_holds_still_and_the_open_task_list_shows_its_kill_as
         c.SetRunStatus(run="stock-x", status="stopped", was="stopping"),
     ):
         await node.ledger.propose_command(command)
-    await live.wait_until("/Last run stopped.*stopped by ada/.test(main.innerText)")
+    await live.wait_until("/Last run.*: stopped by ada/.test(main.innerText)")

@@ -11,9 +11,10 @@ from reconciler.api.status_display import describe_certificate
 from reconciler.api.types.rows import RouteRow
 from reconciler.api.types.volumes import VolumeRow
 from reconciler.cli.commands.status import format_node_table_row
-from reconciler.cli.commands.tasks import _format_run_result
+from reconciler.cli.commands.tasks import _format_run_table, _task_row
 from reconciler.cli.commands.volumes import _volume_row
 from reconciler.cli.deploy_formatting import describe_deploy_state
+from reconciler.cli.settings import CliSettings
 from reconciler.fsm.statuses import AllocStatus, DeployOutcome, NodeStatus, SourceStatus
 from reconciler.ui import pages, rendering, view_models
 from reconciler.ui.alarm_cards import build_alarm_cards
@@ -52,9 +53,9 @@ async def test_pages_and_cli_agree_on_every_status(cluster: ApiTestCluster) -> N
                 task.last, status=status, exit_code=exit_code, unknown=is_unknown, reason=""
             )
             text = await read("/tasks", replace(sample, tasks=(replace(task, last=run),)))
-            word = {"ok": "succeeded"}.get(_format_run_result(run), _format_run_result(run))
-            assert f"last run {word}" in text.replace("run:", "run")
-    assert _format_run_result(replace(task.last, status="succeeded", exit_code=0)) == "ok"
+            word = _task_row(replace(task, last=run))[4]
+            assert f": {word}." in text
+            assert _format_run_table(CliSettings(), [run])[1].split()[1] == word
 
     for outcome in get_args(DeployOutcome):
         deploy = replace(sample.deploys[0], outcome=outcome)

@@ -8,13 +8,25 @@ from reconciler.api.calls import Call, Header, Query, Route, Stream
 from reconciler.api.calls.volumes import RECONNECT_HEADER
 from reconciler.api.types.answers import DeletedResourceResponse
 from reconciler.api.types.progress import ProgressEventData
-from reconciler.api.types.rows import NodeList, NodeResponse, NodeTrafficEncryptionResponse
+from reconciler.api.types.rows import (
+    NodeForecastList,
+    NodeList,
+    NodeResponse,
+    NodeTrafficEncryptionResponse,
+)
 
 
 class ListNodes(Call[NodeList], frozen=True):
     """List nodes."""
 
     route = Route("GET", "/v1/nodes", role="read")
+
+
+class ListNodeForecasts(Call[NodeForecastList], frozen=True):
+    """List the services that could not move if a node failed."""
+
+    route = Route("GET", "/v1/node-forecasts", role="read")
+    drain: Annotated[bool, Query("Forecast a drain instead of a failure")] = False
 
 
 SHUTDOWN_PREFIX = "volumes="

@@ -26,17 +26,21 @@ from reconciler.cli.output import (
     print_result,
     print_table,
     sanitize_line,
+    warn,
 )
 from reconciler.cli.settings import CliSettings
 from reconciler.cli.short_names import accept_short_names
 from reconciler.errors import NotFound
 from reconciler.util.sizes import format_approximate_size
-lazy from reconciler.api.status_display import describe_certificate
+lazy from reconciler.api.status_display import (
+    describe_certificate,
+    describe_diverted_traffic,
+    describe_protection,
+)
 lazy from reconciler.api.types.rows import (
     AllocationRow,
     DeployRecord,
     RouteList,
-    RouteRow,
     ServiceResponse,
     ServiceRow,
 )
@@ -153,55 +157,46 @@ def list_routes(settings: CliSettings, project: str | None) -> None:
     """
     response, raw = send_call(settings, ListRoutes(project=project or ""))
     print_result(settings, raw, lambda: _format_routes(response, settings))
+    for text in dict.fromkeys(text for row in response.routes for text in row.warnings or ()):
+        warn(text, settings)
 
 
 def _format_routes(response: RouteList, settings: CliSettings) -> list[str]:
-    rows: list[tuple[str, ...]] = [
-        (row.host, row.path, row.service, format_route_address(row)) for row in response.routes
-    ]
+    routes = response.routes
+    ports = response.ports or ()
     headers: tuple[str, ...] = ROUTE_HEADERS
-    if any(
-        row.certificate or row.certificate_by or row.certificate_error for row in response.routes
+    rows: list[tuple[str, ...]] = [
+        (row.host, row.path, row.service, format_route_address(row)) for row in routes
+    ]
+    has_certificates = any(r.certificate or r.certificate_by or r.certificate_error for r in routes)
+    for header, cells, default in (
+        ("CERTIFICATE", [*map(describe_certificate, routes)] if has_certificates else [], ""),
+        ("TRAFFIC", [*map(describe_diverted_traffic, routes)], "the service"),
+        ("ACCESS", [*map(describe_protection, routes)], "public"),
     ):
-        headers = (*headers, "CERTIFICATE")
-        rows = [
-            (*row, describe_certificate(route))
-            for row, route in zip(rows, response.routes, strict=True)
-        ]
-    if any(map(_describe_diverted_traffic, response.routes)):
-        headers = (*headers, "TRAFFIC")
-        rows = [
-            (*row, _describe_diverted_traffic(route) or "the service")
-            for row, route in zip(rows, response.routes, strict=True)
-        ]
+        if any(cells):
+            headers = (*headers, header)
+            rows = [(*row, cell or default) for row, cell in zip(rows, cells, strict=True)]
     output = format_table(
         headers,
         rows,
         quiet=settings.quiet,
         width=settings.terminal_width,
-        empty="" if response.ports else 'no routes yet: add route "HOST" { } to a service',
+        empty="" if ports else 'no routes yet: add route "HOST" { } to a service',
     )
-    if response.ports:
-        ports = [(f"{row.port}/{row.protocol}", row.service, row.address) for row in response.ports]
+    if ports:
+        headers = PORT_HEADERS
+        rows = [(f"{row.port}/{row.protocol}", row.service, row.address) for row in ports]
+        if any(row.protection for row in ports):
+            headers = (*headers, "ACCESS")
+            cells = [describe_protection(row) or "public" for row in ports]
+            rows = [(*row, cell) for row, cell in zip(rows, cells, strict=True)]
         gap = [] if settings.quiet else [""]
         output = [
-            *(output + gap if rows else []),
-            *format_table(PORT_HEADERS, ports, quiet=settings.quiet, width=settings.terminal_width),
+            *(output + gap if routes else []),
+            *format_table(headers, rows, quiet=settings.quiet, width=settings.terminal_width),
         ]
     return output
-
-
-def _describe_diverted_traffic(route: RouteRow) -> str:
-    """Describe where a route sends requests other than to its service, or return "" if it sends
-    none elsewhere.
-    """
-    if route.closed:
-        return "closed with 503: see mill alarms"
-    if route.redirect:
-        return f"redirected to {route.redirect}"
-    if route.maintenance:
-        return "the maintenance page"
-    return ", ".join(f"{percent}% to {name}" for name, percent in (route.split or {}).items())
 
 
 def _show_service(settings: CliSettings, name: str) -> None:

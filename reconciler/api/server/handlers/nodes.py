@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 import msgspec
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -25,6 +27,8 @@ from reconciler.api.server.views.nodes import (
 from reconciler.api.types.answers import DeletedResourceResponse
 from reconciler.api.types.rows import (
     NodeContainerUse,
+    NodeForecastList,
+    NodeForecastRow,
     NodeList,
     NodeResponse,
     NodeTrafficEncryptionResponse,
@@ -32,11 +36,15 @@ from reconciler.api.types.rows import (
 from reconciler.errors import Conflict, NotFound, Unavailable, Unprocessable, printable
 from reconciler.executor.leader.nodes.admin_operations import NodeOperations
 from reconciler.executor.requests import JoinResponse
+from reconciler.fsm.apply_volumes import services_using_volumes
 from reconciler.fsm.commands import LabelNode
 from reconciler.fsm.node_versions import NodeSoftwareVersion
+from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Node
 from reconciler.language.alarm_kinds import get_alarm_traits
 from reconciler.language.placement_settings import LABEL_HINT, LABEL_RE
+from reconciler.plan.placement_forecasts import NodeForecaster
+from reconciler.util.containment import map_contained
 
 DEFAULT_DRAIN_TIMEOUT_MS = 600_000
 USAGE_TIMEOUT_S = 1.0
@@ -70,6 +78,52 @@ async def list_nodes(ctx: RequestContext, _call: calls.ListNodes) -> NodeList:
         or UNSET,
         stale=responses.stale_read_response_field(ctx),
     )
+
+
+async def list_node_forecasts(
+    ctx: RequestContext, call: calls.ListNodeForecasts
+) -> NodeForecastList:
+    """Say what the failure or the drain of each node would do."""
+    state = await ctx.read_cluster_state()
+    health = ctx.server_dependencies.health
+    operations = ctx.server_dependencies.volumes() if call.drain else None
+    loop = operations.loop if operations else None
+    forecaster = NodeForecaster(
+        state,
+        {name: loop.volume_used_bytes(record) for name, record in state.volumes.items() if loop},
+        loop.free_bytes_by_node() if loop else {},
+    )
+    voters = list(filter(health.is_voter, state.nodes))
+    lagging = {n for n in voters if (lag := health.agent_reported_health(n).lag) and lag.is_log}
+    working = {name for name in voters if state.nodes[name].status != "down"} - lagging
+    used = {container.node for container in state.active_allocs_and_runs()}
+
+    def build_row(node: str) -> NodeForecastRow:
+        stranded = forecaster.find_stranded(node, is_drain=call.drain)
+        volumes = [name for name, record in state.volumes.items() if record.node == node]
+        return NodeForecastRow(
+            node=node,
+            stranded=stranded,
+            outages=loop.describe_outages(
+                [name for name in volumes if _can_move(state, name, stranded)]
+            )
+            if loop
+            else (),
+            is_empty=node not in used and not volumes,
+            is_needed_for_quorum=len(working - {node}) <= len(voters) // 2,
+        )
+
+    names = sorted(name for name, node in state.nodes.items() if node.status != "down")
+    return NodeForecastList(
+        index=state.index,
+        stale=responses.stale_read_response_field(ctx),
+        forecasts=map_contained("node", names, build_row),
+    )
+
+
+def _can_move(state: State, volume: str, stranded: Collection[str]) -> bool:
+    services = services_using_volumes(state, [volume])
+    return bool(services) and not any(name in stranded for name in services)
 
 
 async def drain_node(ctx: RequestContext, call: calls.DrainNode) -> Response:
@@ -187,6 +241,7 @@ def _require_node_operations(ctx: RequestContext) -> NodeOperations:
 
 CALLS = bind(
     calls.ListNodes.handled_by(list_nodes),
+    calls.ListNodeForecasts.handled_by(list_node_forecasts),
     calls.DrainNode.handled_by(drain_node),
     calls.UndrainNode.handled_by(undrain_node),
     calls.LabelNode.handled_by(label_node),

@@ -41,6 +41,7 @@ from reconciler.plan.manifest_export import (
     iter_omission_warnings,
     list_inexact_specs,
 )
+from reconciler.plan.placement_forecasts import count_extra_replicas_that_fit
 from reconciler.plan.plan_json import format_pinned_image
 from reconciler.plan.releases.rollback_targets import find_previous_revision
 from reconciler.plan.releases.running import find_commit_of_revision
@@ -96,6 +97,7 @@ async def show_service(ctx: RequestContext, call: calls.ShowService) -> ServiceR
         waiting=_describe_waiting_reason(state, name) or UNSET,
         rollback_to=previous.number if previous else UNSET,
         strategy=_get_strategy(spec) if spec else UNSET,
+        extra_replicas=count_extra_replicas_that_fit(state, spec) if spec else UNSET,
     )
 
 

@@ -12,11 +12,21 @@ from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.api.types.rows import PublishedPortRow, RouteRow
 from reconciler.edge.envoy.path_matching import normalize_route_path
 from reconciler.executor.leader.certificates.acme_configuration import ca_display_name
-from reconciler.executor.leader.certificates.renewal_loop import format_last_order_error
+from reconciler.executor.leader.certificates.renewal_loop import (
+    format_last_order_error,
+    list_certificate_problems,
+)
+from reconciler.fsm.source_passwords import (
+    NO_PASSWORD,
+    RoutePassword,
+    find_service_password,
+    is_path_at_or_below,
+)
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import CertificateRecord
 from reconciler.language.spec import Route, ServiceSpec
-from reconciler.ledger.certificate_cache import CertificateWithHosts
+from reconciler.ledger.basic_auth_cache import BasicAuthCredentialsCache
+from reconciler.ledger.certificate_cache import CertificateWithHosts, host_certificate_warnings
 from reconciler.util.containment import contain
 
 HTTP_PORT = 80
@@ -29,7 +39,13 @@ def live_route_rows(
     """Return the routes of all live services, or of one, with this node's ingress address."""
     sites = backend.certificates.list_certificates_with_hosts(state) if backend.certificates else ()
     rows = build_route_rows(
-        state, backend.ingress, service, sites, backend.https_port, backend.clock.wall_ms()
+        state,
+        backend.ingress,
+        service,
+        sites,
+        backend.https_port,
+        backend.clock.wall_ms(),
+        backend.logins,
     )
     closed = {
         (route.host, route.path): route.reason
@@ -51,6 +67,7 @@ def build_route_rows(
     sites: Iterable[CertificateWithHosts] = (),
     https_port: int = HTTPS_PORT,
     now_ms: int = 0,
+    logins: BasicAuthCredentialsCache | None = None,
 ) -> tuple[RouteRow, ...]:
     """Build the rows for the routes of all live services, or of one.
 
@@ -62,10 +79,25 @@ def build_route_rows(
     https = "" if https_port == HTTPS_PORT else f":{https_port}"
     site_by_host = {host: site for site in sites for host in site.hosts}
 
-    def row(name: str, route: Route) -> RouteRow:
+    acme_problems = list_certificate_problems(state, now_ms)
+
+    def row(name: str, route: Route, password: RoutePassword) -> RouteRow:
         site = site_by_host.get(route.host)
         certificate = site.certificate if site else None
         acme_record = state.certificates.get(route.host.lower(), CertificateRecord())
+        if any(is_path_at_or_below(route.path, path) for path in password.open_paths):
+            password = NO_PASSWORD
+        rules = {
+            "auth": password.secret or route.auth,
+            "forward_auth": route.forward_auth,
+            "allow": route.allow,
+        }
+        open_paths = [path for path in password.open_paths if is_path_at_or_below(path, route.path)]
+        warnings = [*host_certificate_warnings(site, now_ms)] if site and not site.is_acme else []
+        if route.host in acme_problems and not acme_record.error:
+            warnings.append(acme_problems[route.host])
+        if logins and (secret := password.secret or route.auth):
+            warnings += (f"secret {secret}: {text}" for text in logins.get(state, secret).problems)
         return RouteRow(
             host=route.host,
             path=route.path,
@@ -86,13 +118,17 @@ def build_route_rows(
             redirect=route.redirect or UNSET,
             maintenance=bool(route.maintenance or state.services[name].maintenance) or UNSET,
             split={share.service: share.percent for share in route.split} or UNSET,
+            protection=tuple(rule for rule, value in rules.items() if value) or UNSET,
+            open_paths=UNSET if route.auth else tuple(open_paths) or UNSET,
+            warnings=tuple(warnings) or UNSET,
         )
 
     rows = []
     for name, spec in _live_specs(state, service):
+        password = find_service_password(state, spec, state.services[name].owner) or NO_PASSWORD
         for route in spec.routes:
             with contain("route", route.host + route.path):
-                rows.append(row(name, route))
+                rows.append(row(name, route, password))
     return tuple(sorted(rows, key=lambda row: (row.host, row.path)))
 
 
@@ -111,6 +147,7 @@ def build_listen_port_rows(
                     service=name,
                     to=listen.to or spec.port or 0,
                     address=f"{host}:{listen.port}",
+                    protection=("allow",) if listen.allow else UNSET,
                 )
                 for name, spec in _live_specs(state, service)
                 for listen in spec.listens
