@@ -10,14 +10,14 @@ from msgspec.structs import replace
 
 from reconciler.alarms.alarm import Alarm
 from reconciler.alarms.notifications import AlarmNotification
-from reconciler.fsm.state import State
-from reconciler.language.alarm_kinds import get_alarm_traits
+from reconciler.fsm.resource_uses import RunningWorkload, iter_running_workloads
+from reconciler.fsm.state import AllocOrRun, State
+from reconciler.language.alarm_kinds import AlarmKind, get_alarm_traits
+from reconciler.language.spec import TaskSpec, Workload, referenced_resources
 from reconciler.plan.missing_containers import SHUTDOWN_REASON
-from reconciler.plan.releases.change_history import (
-    ClusterChange,
-    find_last_change_before_alarm,
-    list_cluster_changes,
-)
+from reconciler.plan.needed_services import iter_needed_services
+from reconciler.plan.releases.change_history import ClusterChange, list_cluster_changes
+from reconciler.plan.releases.rolled_back import uses_secret
 from reconciler.util.clock import format_rfc3339
 
 MAX_ANNOTATED_ALARMS = 50
@@ -49,13 +49,91 @@ def find_last_change_before_each_alarm(
 def _find_last_change(
     state: State, changes: Sequence[ClusterChange], alarm: Alarm
 ) -> ClusterChange | None:
+    """Return the newest change, up to the alarm's start, to its subject or to what that needs.
+
+    An automatic rollback is a cure, and never the suspect.
+    """
     if get_alarm_traits(alarm.kind).is_node_failure:
         changes = [
             change
             for change in changes
             if (change.kind, change.subject) == ("drain", alarm.subject)
         ]
-    return find_last_change_before_alarm(state, changes, alarm.since_ms, alarm.subject)
+    subject = alarm.subject.partition(":")[0]
+    if get_alarm_traits(alarm.kind).has_workload_subject:
+        workloads = [item for item in iter_running_workloads(state) if item.spec.name == subject]
+        related = _list_dependencies(state, workloads)
+    else:
+        workloads = _list_users(state, alarm.kind, subject)
+        related = {item.spec.name: item.spec for item in workloads}
+    containers: list[AllocOrRun] = [*state.allocations.values(), *state.runs.values()]
+    nodes = {item.node for item in containers if item.service in related}
+    for change in changes:
+        if change.effect_ms is None or max(change.at_ms, change.effect_ms) > alarm.since_ms:
+            continue
+        if change.kind in ("node", "drain"):
+            is_own_failure = (change.kind, change.subject) == ("node", subject)
+            is_cause = not is_own_failure and change.subject in (*nodes, subject)
+        elif change.kind == "secret":
+            is_cause = any(_reads_at_once(spec, change.subject) for spec in related.values())
+        elif change.has_migrated and any(item.owner == change.source for item in workloads):
+            is_cause = True  # the failed deploy may have added that migration
+        else:
+            has_run = change.status != "failed" or change.is_reverted or change.has_migrated
+            is_related = not related.keys().isdisjoint(change.services)
+            is_cause = has_run and is_related and not _is_automatic_rollback(state, change)
+        if is_cause:
+            return change
+    return None
+
+
+def _list_dependencies(state: State, workloads: Sequence[RunningWorkload]) -> dict[str, Workload]:
+    """Return the workloads, the services that they need, and the migrations of their manifests."""
+    specs = [item.spec for item in workloads]
+    for item in workloads:
+        # Only a secret can hide the address of a database that the manifest does not name.
+        has_secret = any(used.kind == "secret" for used in referenced_resources(item.spec))
+        specs += iter_needed_services(state, item.spec, item.owner if has_secret else "")
+        specs += (
+            other.spec
+            for other in iter_running_workloads(state)
+            if isinstance(other.spec, TaskSpec) and other.spec.run
+            if (other.owner, other.spec.project_name) == (item.owner, item.spec.project_name)
+        )
+    return {spec.name: spec for spec in specs}
+
+
+def _list_users(state: State, kind: AlarmKind, subject: str) -> list[RunningWorkload]:
+    """Return the workloads that run on a node, or that use a volume or a host."""
+    containers = state.active_allocs_and_runs(subject) if get_alarm_traits(kind).in_doctor else ()
+    on_node = {container.service for container in containers}
+    return [
+        item
+        for item in iter_running_workloads(state)
+        if item.spec.name in on_node
+        or any(
+            used.kind in ("volume", "host") and used.name == subject
+            for used in referenced_resources(item.spec)
+        )
+    ]
+
+
+def _reads_at_once(spec: Workload, secret: str) -> bool:
+    """Return True if a secret's new value reaches a workload without a deploy.
+
+    A service's containers keep their version until a deploy, which is then the change.
+    """
+    if isinstance(spec, TaskSpec):
+        return uses_secret(spec, secret)
+    return any(
+        used.use in ("logins", "certificate") and used.name in (secret, secret.rpartition(".")[0])
+        for used in referenced_resources(spec)
+    )
+
+
+def _is_automatic_rollback(state: State, change: ClusterChange) -> bool:
+    deploy = state.deploys.get(change.subject) if change.is_deploy else None
+    return deploy is not None and deploy.origin.kind == "watch"
 
 
 def add_last_changes_to_notification(state: State, message: AlarmNotification) -> AlarmNotification:

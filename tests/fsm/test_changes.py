@@ -22,10 +22,7 @@ from reconciler.fsm.state_records import BackupSnapshot, DeployTrigger, PinnedSe
 from reconciler.language.read import read_manifest
 from reconciler.language.spec import ProjectAlias, ServiceSpec
 from reconciler.plan.backups.restore_warnings import warn_about_secrets_newer_than_backup
-from reconciler.plan.releases.change_history import (
-    find_last_change_before_alarm,
-    list_cluster_changes,
-)
+from reconciler.plan.releases.change_history import ClusterChange, list_cluster_changes
 from tests.fsm.machine import FsmDriver, make_cluster, make_service
 
 COMMIT_ORIGIN = DeployTrigger(
@@ -52,6 +49,13 @@ def deploy_with_origin(
 def submit_all(machine: FsmDriver, *commands: c.AnyCommand) -> None:
     for command in commands:
         assert not machine.submit(command)
+
+
+def find_last_change(
+    machine: FsmDriver, kind: str, subject: str, since_ms: int = 0
+) -> ClusterChange | None:
+    alarm = make_alarm(kind, subject, "failed", "it fails", since_ms=since_ms or machine.now_ms)
+    return find_last_change_before_each_alarm(machine.state, [alarm]).get(alarm.id)
 
 
 @pytest.fixture
@@ -133,16 +137,14 @@ def test_outage_during_restore_names_the_restore_not_an_earlier_restart(machine:
     )
     outage_ms = machine.now_ms + 1
     submit_all(machine, c.EndBackupJob(job="r", volume="data"), c.DrainNode("node-3"))
-    change = find_last_change_before_alarm(
-        machine.state, list_cluster_changes(machine.state), outage_ms, "web"
-    )
+    change = find_last_change(machine, "service", "db", outage_ms)
     assert change is not None
     assert (change.summary, change.by) == ("Restored volume data", "dan")
 
 
-@pytest.mark.parametrize("subject", ["web", "data"])
+@pytest.mark.parametrize(("kind", "subject"), [("service", "web"), ("backup", "data:verify")])
 def test_alarm_blames_no_change_that_cannot_have_caused_it(
-    machine: FsmDriver, subject: str
+    machine: FsmDriver, kind: str, subject: str
 ) -> None:
     deploy_with_origin(machine, replace(COMMIT_ORIGIN, commit="b" * 40, subject="Fix the README"))
     deploy_with_origin(
@@ -152,22 +154,39 @@ def test_alarm_blames_no_change_that_cannot_have_caused_it(
     )
     used = {alloc.node for alloc in machine.state.allocations.values()}
     submit_all(machine, *map(c.DrainNode, sorted(machine.state.nodes.keys() - used)))
-    if subject == "web":
-        submit_all(machine, c.SetSecret("password", b"n" * 12, b"new"))
+    submit_all(machine, c.SetSecret("password", b"n" * 12, b"new"))
     changes = list_cluster_changes(machine.state)
     assert {"drain", "deploy"} <= {change.kind for change in changes[:4]}
-    change = find_last_change_before_alarm(machine.state, changes, machine.now_ms, subject)
-    assert change.summary == "Add prices"
+    assert find_last_change(machine, kind, subject).summary == "Add prices"
 
 
-def test_volume_alarm_names_only_a_secret_that_its_stack_uses(machine: FsmDriver) -> None:
-    submit_all(machine, c.SetSecret("login", b"n" * 12, b"old"))
-    deploy_with_origin(machine, COMMIT_ORIGIN, make_service("api", registry_auth="login"))
-    for name in ("login", "unused"):
-        submit_all(machine, c.SetSecret(name, b"m" * 12, b"new"))
-    changes = list_cluster_changes(machine.state)
-    change = find_last_change_before_alarm(machine.state, changes, machine.now_ms, "data")
-    assert change.subject == "login"
+@pytest.mark.parametrize(
+    ("kind", "subject", "summary"),
+    [
+        ("errors", "api", "Scaled web"),
+        ("service", "db", "Add prices"),
+        ("backup", "data", "Add prices"),
+        ("backup", "data:verify", "Add prices"),
+        ("message", "team", None),
+    ],
+)
+def test_last_change_is_one_to_the_workload_or_to_what_it_needs(
+    machine: FsmDriver, kind: str, subject: str, summary: str | None
+) -> None:
+    deploy_with_origin(machine, COMMIT_ORIGIN, make_service("api", depends_on=("web",)))
+    deploy_with_origin(machine, DeployTrigger(kind="scale"), make_service("web", replicas=2))
+    change = find_last_change(machine, kind, subject)
+    assert (change and change.summary) == summary
+
+
+@pytest.mark.parametrize(
+    ("origin", "summary"), [("watch", "Add prices"), ("rollback", "Rolled back web")]
+)
+def test_automatic_rollback_is_not_the_last_change(
+    machine: FsmDriver, origin: str, summary: str
+) -> None:
+    deploy_with_origin(machine, DeployTrigger(kind=origin), make_service("web", user="1"))
+    assert find_last_change(machine, "errors", "web").summary == summary
 
 
 def test_restore_warns_only_if_a_secret_is_newer_than_the_backup(machine: FsmDriver) -> None:

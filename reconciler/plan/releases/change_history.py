@@ -23,16 +23,13 @@ from reconciler.fsm.state_records import (
     Revision,
     Service,
     ServiceChange,
-    Task,
     TaskChange,
     persistent_volumes,
 )
 from reconciler.fsm.statuses import ChangeKind, ChangeStatus, DeployedCommit
-from reconciler.language.spec import referenced_resources
 from reconciler.plan.releases.history import has_taken_effect
 from reconciler.plan.releases.migrations import list_migrations_run_by
 from reconciler.plan.releases.roll_forwards import is_roll_forward
-from reconciler.plan.releases.rolled_back import uses_secret
 from reconciler.plan.releases.running import find_release_of_revision
 from reconciler.plan.releases.versions import WorkloadVersion, get_version
 from reconciler.plan.stored_reasons import is_replaced_by_newer_commit
@@ -132,83 +129,6 @@ def list_cluster_changes(
         key=lambda change: (change.at_ms, change.index),
         reverse=True,
     )
-
-
-def find_last_change_before_alarm(
-    state: State, changes: Sequence[ClusterChange], at_ms: int, subject: str
-) -> ClusterChange | None:
-    """Return the newest cluster change up to `at_ms` that may have affected `subject`, such as a
-    service or a node.
-
-    A service may depend on any other of the same source or project without declaring it, so changes
-    to those count, and to the nodes that have run them. A volume or a host stands for the services
-    that use it. For any other subject, every change counts, except a node's own failure.
-    """
-    stacks = {_get_stack(state, record) for record in _list_workloads_of_subject(state, subject)}
-    workloads: dict[str, Service | Task] = {**state.services, **state.tasks}
-    related = {name for name, record in workloads.items() if _get_stack(state, record) in stacks}
-    nodes = {
-        *(alloc.node for alloc in state.allocations.values() if alloc.service in related),
-        *(run.node for run in state.runs.values() if run.name in related),
-    }
-    specs = [spec for name in related if (spec := state.live_spec(name))]
-    for change in changes:
-        if change.effect_ms is None or max(change.at_ms, change.effect_ms) > at_ms:
-            continue
-        if change.kind in ("node", "drain"):
-            is_cause = (change.kind, change.subject) != ("node", subject) and (
-                not nodes or change.subject in nodes
-            )
-        elif change.kind == "secret" and subject in state.services:
-            # Containers keep their version of a secret until a deploy, which is then the change.
-            is_cause = _is_read_without_deploy(state, subject, change.subject)
-        else:
-            is_cause = (
-                change.status != "failed" or change.is_reverted or change.has_migrated
-            ) and (
-                not stacks
-                # A migration that the failed deploy would have added is not among the tasks.
-                or (change.has_migrated and any(owner == change.source for owner, _ in stacks))
-                or bool(related & set(change.services))
-                or (change.kind == "secret" and any(uses_secret(s, change.subject) for s in specs))
-            )
-        if is_cause:
-            return change
-    return None
-
-
-def _list_workloads_of_subject(state: State, subject: str) -> list[Service | Task]:
-    if record := state.services.get(subject) or state.tasks.get(subject):
-        return [record]
-    return [
-        service
-        for name, service in state.services.items()
-        if (spec := state.live_spec(name))
-        and any(
-            resource.kind in ("volume", "host") and resource.name == subject
-            for resource in referenced_resources(spec)
-        )
-    ]
-
-
-def _is_read_without_deploy(state: State, service: str, secret: str) -> bool:
-    """Return True if a service's routes use a secret, whose new value takes effect at once."""
-    spec = state.live_spec(service)
-    return spec is not None and any(
-        resource.use in ("logins", "certificate")
-        and resource.name in (secret, secret.rpartition(".")[0])
-        for resource in referenced_resources(spec)
-    )
-
-
-def _get_stack(state: State, record: Service | Task) -> tuple[str, str]:
-    """Return a workload's owner and project. Manual deploys of all projects share one owner."""
-    spec = (
-        state.task_specs.get(record.spec_hash)
-        if isinstance(record, Task)
-        else state.live_spec(record.name)
-    )
-    return record.owner, spec.project_name if spec else ""
 
 
 def _deploy_changes(
