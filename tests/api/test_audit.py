@@ -209,3 +209,12 @@ async def test_audit_write_failure_is_reported_and_does_not_block_requests(
     result = await audit_log.query(AuditQuery(10))
     assert [record.method for record in result.rows] == ["DELETE"]
     assert result.error.startswith("1 calls could not be recorded")
+
+
+async def test_records_of_a_token_have_its_owner_and_its_id(two_nodes: ApiTestCluster) -> None:
+    follower = two_nodes.client(1)
+    ident = (await follower.post("/v1/tokens", json={"role": "read", "name": "ci"})).json()["id"]
+    await follower.delete(f"/v1/tokens/{ident}")
+    for name in ("ci", ident):
+        records = (await follower.get("/v1/audit", params={"name": name})).json()["calls"]
+        assert [(row["name"], row["detail"]) for row in records] == [("ci", ident), (ident, "ci")]

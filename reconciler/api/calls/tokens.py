@@ -5,13 +5,14 @@ from __future__ import annotations
 from typing import Annotated
 
 from reconciler.api.calls import Call, Header, Query, Route
-from reconciler.api.types.answers import ApiResponse, DeletedResourceResponse
+from reconciler.api.types.answers import ApiResponse
 from reconciler.api.types.tokens import (
     SESSION_HEADER,
     CallerTokenResponse,
     CreateTokenRequest,
     CreateTokenResponse,
     LoginLinkResponse,
+    RevokeTokenResponse,
     TokenList,
     UserRevocationResponse,
 )
@@ -62,7 +63,7 @@ class CreateToken(Call[CreateTokenResponse], frozen=True):
     body: CreateTokenRequest
 
 
-class RevokeToken(Call[DeletedResourceResponse], frozen=True):
+class RevokeToken(Call[RevokeTokenResponse], frozen=True):
     """Revoke a token."""
 
     route = Route("DELETE", "/v1/tokens/{id}", role="admin")

@@ -16,6 +16,8 @@ import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 
+from reconciler.api.calls.alarms import SilenceAlarm
+from reconciler.api.server.audit_log import TOKENS_PATH
 from reconciler.api.server.deploy_events import DEPLOY_HEADER
 from reconciler.api.server.endpoint_definitions import Endpoint
 from reconciler.api.server.server_dependencies import ApiServerDependencies
@@ -72,10 +74,12 @@ def write_audit_record_for_request(
     if token is None and (endpoint is None or not endpoint.public or status >= 400):
         # anonymous clients could fill the disk; the leader records tokens that only it knows
         return
-    summary, name = action or (
-        endpoint.summary if endpoint else "",
-        _object_name(request, response),
-    )
+    result = _read_result(response)
+    summary, name = action or (endpoint.summary if endpoint else "", _object_name(request, result))
+    if endpoint and endpoint.path.startswith(TOKENS_PATH) and result.id != name:
+        detail = result.owner or result.id
+    if endpoint and endpoint.path == SilenceAlarm.route.path and result.until is None:
+        summary = "End a silence"
     deploy = response.headers.get(DEPLOY_HEADER, "") if response is not None else ""
     deploy_record = backend.ledger.state.deploys.get(deploy)
     backend.audit.write(
@@ -190,23 +194,28 @@ def format_user_names(request: Request) -> str:
     )
 
 
-class _CreatedObject(msgspec.Struct):
-    """The name or ID of a newly created object, as found in a response body."""
+class _Result(msgspec.Struct):
+    """The fields of a response that say what a call has done.
+
+    `owner` is the name of a revoked token. `until` is null after the end of a silence.
+    """
 
     name: str = ""
     id: str = ""
+    owner: str = ""
+    until: str | None = ""
 
 
-def _object_name(request: Request, response: Response | None) -> str:
+def _read_result(response: Response | None) -> _Result:
+    if response is not None and response.status_code < 400:
+        with suppress(*DECODE_ERRORS):
+            return msgspec.json.decode(getattr(response, "body", b""), type=_Result)
+    return _Result()
+
+
+def _object_name(request: Request, result: _Result) -> str:
     """Return the name of the affected object: from the path or the query, or from the response if
     it was just created.
     """
-    path_values = [str(value) for value in request.scope.get("path_params", {}).values()]
-    if not path_values and (users := format_user_names(request)):
-        return users
-    body = getattr(response, "body", b"")
-    if not path_values and response is not None and response.status_code < 400 and body:
-        with suppress(*DECODE_ERRORS):
-            created = msgspec.json.decode(body, type=_CreatedObject)
-            return created.name or created.id
-    return " ".join(path_values)
+    path_values = " ".join(map(str, request.scope.get("path_params", {}).values()))
+    return path_values or format_user_names(request) or result.name or result.id

@@ -33,6 +33,8 @@ RETENTION_DAYS = 90
 """A file is deleted once its last record is this old, or earlier if there are more than
 `MAX_FILES`.
 """
+TOKENS_PATH = "/v1/tokens"
+"""A record of a token has its name and its ID: one as `name`, and the other as `detail`."""
 _CONTAINER_PATHS = ("/v1/exec/{alloc}", "/v1/tasks/{id}")
 """The endpoints whose records name an allocation or a run, instead of its service or task."""
 _CONTAINER_ID_RE = re.compile(r"(.+)-[a-z0-9]{6}")
@@ -170,11 +172,13 @@ _decoder = msgspec.json.Decoder(AuditRow)
 
 
 def _matches_query(row: AuditRow, query: AuditQuery) -> bool:
+    names = [row.name, *row.name.split(", "), *row.services, _find_service_of_container(row)]
+    if row.path.startswith(TOKENS_PATH):
+        names.append(row.detail)
     return (
         row.at >= query.since
         and (query.by in ("", row.token) or fold_ascii_case(query.by) == fold_ascii_case(row.by))
-        and query.name
-        in ("", row.name, *row.name.split(", "), *row.services, _find_service_of_container(row))
+        and query.name in ("", *names)
     )
 
 

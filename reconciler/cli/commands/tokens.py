@@ -461,6 +461,8 @@ def format_token_scope(
 ) -> str:
     """Format a token's grants, or else its services. Return "" if it is not limited."""
     grants = "; ".join(grant.description for grant in token.grants or ())
+    if getattr(token, "reads_everything", False):
+        grants += "; role read for all projects"
     return grants or separator.join(token.services)
 
 

@@ -29,6 +29,7 @@ def build_token_row(token: Token) -> TokenRow:
         issuer=token.issuer or UNSET,
         created_by=token.creator_name or UNSET,
         grants=build_grant_rows(token),
+        reads_everything=token.has_read_role or UNSET,
     )
 
 
