@@ -24,7 +24,7 @@ from reconciler.api.types.rows import (
     TaskRunRow,
 )
 from reconciler.api.types.sources import SourceRow
-from reconciler.api.types.volumes import VolumeBackupRow, VolumeResponse
+from reconciler.api.types.volumes import VolumeBackupRow, VolumeCopyRow, VolumeResponse
 from reconciler.plan.plan_json import ServicePlan, TaskPlan
 from reconciler.ui.cluster_snapshot import ClusterSnapshot
 from reconciler.ui.deploy_views import DeployView
@@ -268,7 +268,9 @@ def build_node_action_buttons(node: NodeRow, drain: NodeForecastRow | None) -> l
     ]
 
 
-def build_volume_action_buttons(volume: VolumeResponse, now: str) -> list[ActionButton]:
+def build_volume_action_buttons(
+    state: ClusterSnapshot, volume: VolumeResponse
+) -> list[ActionButton]:
     """Return a volume's backup, verify and restore actions, or "mark as lost" if its node
     is down and no other node reaches the machine.
     """
@@ -301,8 +303,9 @@ def build_volume_action_buttons(volume: VolumeResponse, now: str) -> list[Action
                 ),
             )
         ]
-    if volume.preview:  # A backup would outlive the preview.
+    if volume.preview or not state.store.location:  # A backup would outlive the preview.
         return []
+    running = _list_running_users(state, volume)
     actions = [
         ActionButton(
             name="Back up",
@@ -311,17 +314,17 @@ def build_volume_action_buttons(volume: VolumeResponse, now: str) -> list[Action
             command=f"mill volume backup {name}",
             submit_label="Back up now",
             steps=(
-                f"{join_names(services)} {choose_singular_or_plural(services, 'stays', 'stay')} up "
+                f"{join_names(running)} {choose_singular_or_plural(running, 'stays', 'stay')} up "
                 "during the backup."
-                if services
-                else "No service uses this volume.",
+                if running
+                else "No running service uses this volume.",
             ),
         )
     ]
     backup = next((row for row in reversed(volume.backups) if row.at == volume.last_backup), None)
     if backup is None or not backup.at:
         return actions
-    label = f"backup {backup.id[:8]} ({format_time_or_date(backup.at, now)})"
+    label = f"backup {backup.id[:8]} ({format_time_or_date(backup.at, state.now)})"
     return [
         *actions,
         ActionButton(
@@ -335,43 +338,76 @@ def build_volume_action_buttons(volume: VolumeResponse, now: str) -> list[Action
                 "Running services are not affected.",
             ),
         ),
-        build_restore_button(volume, backup, now),
+        build_restore_button(state, volume, backup),
     ]
 
 
-def can_restore_volume(volume: VolumeResponse) -> bool:
+def _list_running_users(state: ClusterSnapshot, volume: VolumeResponse) -> list[str]:
+    stopped = {service.name for service in state.services if service.is_stopped}
+    return [name for name in volume.services if name not in stopped]
+
+
+def can_restore_volume(state: ClusterSnapshot, volume: VolumeResponse) -> bool:
     is_unavailable = volume.status in ("moving", "waiting") or volume.reachable_node_hint
-    return not is_unavailable and not volume.preview
+    return bool(state.store.location) and not is_unavailable and not volume.preview
 
 
-def build_restore_button(volume: VolumeResponse, backup: VolumeBackupRow, now: str) -> ActionButton:
-    name = volume.name
-    services = volume.services
+def build_restore_button(
+    state: ClusterSnapshot, volume: VolumeResponse, backup: VolumeBackupRow
+) -> ActionButton:
     label = f"backup {backup.id[:8]}"
     age = ""
     if backup.at:
-        label += f" ({format_time_or_date(backup.at, now)})"
-        age = f", {format_time_span(seconds_between(backup.at, now))} ago,"
+        label += f" ({format_time_or_date(backup.at, state.now)})"
+        age = f", {format_time_span(seconds_between(backup.at, state.now))} ago,"
     warnings = list(backup.restore_warnings)
     if backup.other_lineage:
         warnings.insert(0, "this backup is of an earlier volume, or of another cluster")
     if backup.fault:
         warnings.insert(0, f"this backup failed its test: {backup.fault}")
-    verb = choose_singular_or_plural(services, "restarts", "restart")
+    button = _build_data_replacement(state, volume, label, f"that backup{age}")
+    return replace(
+        button,
+        expected=backup.id,
+        command=f"{button.command} {backup.id[:8]}",
+        steps=(*button.steps, *(f"Warning: {text}." for text in warnings)),
+    )
+
+
+def build_copy_button(
+    state: ClusterSnapshot, volume: VolumeResponse, copy: VolumeCopyRow
+) -> ActionButton:
+    """Return the button that brings back an older copy, which may undo the last restore."""
+    is_undo = bool(volume.restore and volume.restore.kept_copy == copy.folder)
+    moment = "the restore" if is_undo else "that copy was set aside"
+    button = _build_data_replacement(state, volume, f"the older copy {copy.folder}", moment)
+    return replace(
+        button,
+        name="Undo restore" if is_undo else "Restore",
+        submit_label="Undo restore" if is_undo else "Restore copy",
+        expected=copy.folder,
+        command=f"{button.command} {copy.folder}",
+    )
+
+
+def _build_data_replacement(
+    state: ClusterSnapshot, volume: VolumeResponse, label: str, moment: str
+) -> ActionButton:
+    running = _list_running_users(state, volume)
+    verb = choose_singular_or_plural(running, "restarts", "restart")
     return ActionButton(
         name="Restore",
-        path=f"/volumes/{name}/restore",
-        expected=backup.id,
-        command=f"mill volume restore {name} --at {backup.id[:8]}",
+        path=f"/volumes/{volume.name}/restore",
+        expected=None,
+        command=f"mill volume restore {volume.name} --at",
         submit_label="Restore backup",
-        confirmation_text=name,
+        confirmation_text=volume.name,
         steps=(
-            f"{join_names(services)} {verb} with the data from {label}."
-            if services
+            f"{join_names(running)} {verb} with the data from {label}."
+            if running
             else f"Replaces the data with {label}.",
-            f"Data written since that backup{age} is removed from the volume. "
-            "A copy of the current data is kept.",
-            *(f"Warning: {text}." for text in warnings),
+            f"Data written since {moment} is removed from the volume. "
+            "A copy of the current data is kept, and listed on this page.",
         ),
     )
 

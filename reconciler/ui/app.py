@@ -55,6 +55,7 @@ from reconciler.errors import MillError, NotFound
 from reconciler.fsm.secret_encryption import decrypt_latest_secret_version
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import SignInProvider
+from reconciler.plan.access.remaining_tokens import TOKEN_ID_PREFIX
 from reconciler.ui.alarm_cards import build_alarm_cards
 from reconciler.ui.api_client import ApiResponseError, InProcessApiClient
 from reconciler.ui.assets import ASSET_CONTENT_TYPES, asset_headers, load_asset
@@ -349,7 +350,8 @@ class WebUiApp:
                 message = capitalize_and_add_period(error.what)
                 if refusal:
                     message += " Nothing was changed."
-                elif form_result and form_result.warnings:  # the user has revoked their own token
+                elif form_result and form_result.subject.startswith("/settings/tokens/"):
+                    # The user has revoked their own token.
                     lines = (form_result.message, *form_result.warnings)
                     message = " ".join(map(capitalize_and_add_period, lines))
                 return self._login_page(
@@ -494,13 +496,18 @@ class WebUiApp:
         self, browser: _BrowserRequest, token: str, target: str, method: str
     ) -> Response:
         """Start a session. `token` may also be a login code, or a line that contains one."""
+        if not token or token.startswith(TOKEN_ID_PREFIX):
+            problem = "That is a token's ID, not the token." if token else "The token is blank."
+            return self._login_page(browser, problem, 401, target)
         try:
             if LOGIN_PREFIX in remove_paste_noise(token):
                 token = parse_login_code(token).token
             caller = await self._client_with_token(browser, token).call(ShowCallerToken())
         except MillError as error:
             self._auditor.record_refusal(browser.request, "", error)
-            return self._login_page(browser, f"{error.what}.", error.status, target)
+            return self._login_page(
+                browser, capitalize_and_add_period(error.what), error.status, target
+            )
         detail = f"web UI with {method}, role {caller.role}"
         self._auditor.record(browser.request, "Sign in", caller.name, caller.id, detail=detail)
         target = sanitize_link_target(target)
@@ -509,11 +516,16 @@ class WebUiApp:
     async def _handle_login_link(self, browser: _BrowserRequest, code: str) -> Response:
         token = self._backend.login_links.redeem(code, self._backend.clock.wall_ms())
         if not token:
-            message = (
-                "The sign-in link was already used, has expired, or belongs to another node. Run "
-                "mill open again."
+            error = ApiResponseError(
+                401,
+                "the sign-in link was already used, has expired, or belongs to another node",
+                "run mill open again",
             )
-            return self._login_page(browser, message, 401)
+            self._auditor.record_refusal(browser.request, "", error)
+            if self._session(browser) is None:
+                return self._login_page(browser, _format_error(error), 401)
+            message = f"{capitalize_and_add_period(error.what)} This browser is still signed in."
+            return self._respond_with_message(browser, "Link expired", message, status=401)
         return await self._handle_login(browser, token, "/", "a link")
 
     async def _handle_logout(self, browser: _BrowserRequest) -> Response:

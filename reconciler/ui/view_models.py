@@ -20,7 +20,7 @@ from reconciler.api.types.rows import (
     TaskRow,
 )
 from reconciler.api.types.sources import SourceRow
-from reconciler.api.types.volumes import VolumeBackupRow, VolumeResponse
+from reconciler.api.types.volumes import VolumeBackupRow, VolumeCopyRow, VolumeResponse
 from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.ui import action_buttons, capacity, release_gates
 from reconciler.ui.action_buttons import ActionButton
@@ -365,6 +365,7 @@ class VolumeView(msgspec.Struct, frozen=True, kw_only=True):
     restored: ChangeView | None
     verified_at: str
     backups: list[tuple[VolumeBackupRow, list[ActionButton]]]
+    copies: list[tuple[VolumeCopyRow, list[ActionButton]]]
     buttons: list[ActionButton]
 
 
@@ -378,7 +379,7 @@ def build_volume_view(state: ClusterSnapshot, volume: VolumeResponse) -> VolumeV
         if (change.row.kind, change.row.subject) == ("restore", volume.name)
         and change.status != "running"
     )
-    can_restore = action_buttons.can_restore_volume(volume)
+    can_restore = action_buttons.can_restore_volume(state, volume)
     return VolumeView(
         row=volume,
         used_percent=100 * (volume.used or 0) / volume.size if volume.size else 0,
@@ -387,13 +388,16 @@ def build_volume_view(state: ClusterSnapshot, volume: VolumeResponse) -> VolumeV
         backups=[
             (
                 backup,
-                [action_buttons.build_restore_button(volume, backup, state.now)]
-                if can_restore
-                else [],
+                [action_buttons.build_restore_button(state, volume, backup)] if can_restore else [],
             )
             for backup in reversed(volume.backups)
         ],
-        buttons=action_buttons.build_volume_action_buttons(volume, state.now),
+        copies=[
+            (copy, [action_buttons.build_copy_button(state, volume, copy)] if can_restore else [])
+            for copy in reversed(volume.copies)
+            if not copy.goes
+        ],
+        buttons=action_buttons.build_volume_action_buttons(state, volume),
     )
 
 

@@ -12,6 +12,7 @@ from reconciler.executor.leader.volumes.backup_operations import BackupOperation
 from reconciler.fsm import commands as c
 from reconciler.fsm.state_records import (
     BackupSnapshot,
+    BackupStore,
     DeployTrigger,
     Preview,
     PreviewSettings,
@@ -20,7 +21,7 @@ from reconciler.fsm.state_records import (
 from tests.api.cluster import CLUSTER_KEY, ApiTestCluster
 from tests.cli.deploy_history import FIRST_MANIFEST, SECOND_MANIFEST, deploy_manifest
 from tests.ui.conftest import sign_in
-from tests.ui.sample_cluster import SampleCluster
+from tests.ui.sample_cluster import SEALED, SampleCluster
 
 
 async def test_restore_is_listed_with_its_author_and_named_by_the_outage(
@@ -141,7 +142,10 @@ async def test_restore_warns_of_newer_secret_in_dialog_and_progress(
     )
     cluster.clock.advance(60)
     await ledger.propose_command(c.SetSecret("token", b"m" * 12, b"new"))
-    page = (await (await sign_in(cluster)).get("/volumes")).text
+    browser = await sign_in(cluster)
+    assert "<form class=" not in (await browser.get("/volumes")).text, "each form needs a store"
+    await ledger.propose_command(c.SetBackupStore(BackupStore(location="/b", password=SEALED)))
+    page = (await browser.get("/volumes")).text
     assert "Warning: secret token was set at " in page
     await ledger.propose_command(
         c.BeginBackupJob(job="r", kind="restore", volume="data", node="node-1")

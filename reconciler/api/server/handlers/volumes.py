@@ -30,6 +30,7 @@ from reconciler.api.types.volumes import (
     VolumeJobRow,
     VolumeList,
     VolumeResponse,
+    VolumeRestoreRow,
     VolumeRow,
 )
 from reconciler.executor.containerd.rescue_record import Rescue
@@ -151,6 +152,7 @@ async def show_volume(ctx: RequestContext, call: calls.ShowVolume) -> VolumeResp
         )
         if job
         else UNSET,
+        restore=_build_restore_row(record, backups) or UNSET,
         reachable_node_hint=advise_on_volume_of_down_node(name, node)
         if node and node.reached_by
         else UNSET,
@@ -160,6 +162,19 @@ async def show_volume(ctx: RequestContext, call: calls.ShowVolume) -> VolumeResp
         ),
         copy_warning=warn_about_work_on_copied_data(state, name, call.restore_from) or UNSET,
         backups=tuple(_iter_backup_rows(state, name, backups)),
+    )
+
+
+def _build_restore_row(record: VolumeRecord, backups: VolumeBackups) -> VolumeRestoreRow | None:
+    """Describe the last restore of a backup, unless its data has since been replaced."""
+    restore = backups.restores[-1] if backups.restores else None
+    copies = [copy for copy in record.copies if copy.reason in ("replaced", "lost")]
+    if restore is None or any(copy.since_ms > restore.at_ms for copy in copies):
+        return None
+    return VolumeRestoreRow(
+        backup=next((item.id for item in backups.snapshots if item.at_ms == restore.taken_ms), ""),
+        taken_at=responses.format_optional_timestamp(restore.taken_ms),
+        kept_copy=next((copy.folder for copy in copies if copy.since_ms == restore.at_ms), ""),
     )
 
 
