@@ -282,6 +282,9 @@ async def _probe_nodes(responder: ClusterContext, rows: tuple[NodeRow, ...]) -> 
         *(is_node_alive(row.address, LIVENESS_TIMEOUT_S) for row in others)
     )
     name = next((row.name for row in rows if address_to_base_url(row.address) == responder_url), "")
+    if not (name or any(alive)):
+        # Behind NAT or a tunnel, the nodes' own addresses are out of reach even if all are well.
+        return ClusterReachability(responder, name, rows, frozenset())
     return ClusterReachability(
         responder,
         name,
@@ -297,10 +300,8 @@ def describe_slow_request_cause(cluster: ClusterContext, view: ClusterReachabili
     if view.is_quorum_lost:
         return f"no leader: waiting for quorum ({view.describe_unresponsive_nodes()})..."
     if view.is_leaderless:
-        return (
-            "no leader: waiting for an election "
-            f"({view.describe_unresponsive_nodes() or 'all nodes are responding'})..."
-        )
+        reason = f" ({view.describe_unresponsive_nodes()})" if view.unresponsive else ""
+        return f"no leader: waiting for an election{reason}..."
     return f"waiting ({view.describe_unresponsive_nodes()})..." if view.unresponsive else ""
 
 

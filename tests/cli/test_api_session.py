@@ -17,6 +17,8 @@ import pytest
 from reconciler.api import lightweight_http_get
 from reconciler.api.client import connection
 from reconciler.cli import contexts
+from reconciler.cli.api_session import probe_cluster_reachability
+from reconciler.fsm.commands import RegisterNode
 from reconciler.machine.installation import (
     BootstrappedCluster,
     NodeInstallation,
@@ -24,6 +26,7 @@ from reconciler.machine.installation import (
     bootstrap_cluster,
 )
 from reconciler.node.failed_start_tracking import record_agent_failure, record_start_attempt
+from reconciler.versioned_structs import copy_shared_fields
 from tests.api.cluster import (
     TOKENS,
     WAIT_TIMEOUT_S,
@@ -279,6 +282,18 @@ async def hung_leader_cluster(three_node_cluster: ApiTestCluster) -> AsyncIterat
         await node.server.stop()
     with socket.create_server(("127.0.0.1", three_node_cluster.nodes[1].port)):
         yield three_node_cluster
+
+
+async def test_nodes_behind_nat_are_not_taken_for_a_lost_quorum(
+    offline: CliRunner, three_node_cluster: ApiTestCluster
+) -> None:
+    leader = three_node_cluster.nodes[0]
+    for node in leader.state.nodes.values():
+        fields = copy_shared_fields(node, RegisterNode) | {"api": f"{UNUSED_ADDRESS}:{node.number}"}
+        await leader.ledger.propose_command(RegisterNode(**fields))
+    view = await probe_cluster_reachability(contexts.ClusterContext((leader.url,), TOKENS["admin"]))
+    assert view is not None
+    assert (view.is_quorum_lost, view.unresponsive) == (False, frozenset())
 
 
 async def test_read_without_quorum_does_not_wait_for_a_hung_leader(
