@@ -40,7 +40,7 @@ ReloadCertificate = Callable[[bytes, bytes, bytes], None]
 class NodeCertificateRenewer:
     """Renews one node's certificate, and passes each new one to `reload_callbacks` in order.
 
-    The certificate is also renewed if it is not valid for the address of `local_peer`.
+    The certificate is also renewed if it is not valid for the addresses of `local_peer`.
     """
 
     def __init__(
@@ -58,9 +58,9 @@ class NodeCertificateRenewer:
         self._reload_callbacks = reload_callbacks
 
     async def run(self) -> None:
-        if self._local_peer is not None:
-            await self._renew_for_new_address(self._local_peer)
         while True:
+            if self._local_peer is not None:
+                await self._renew_for_new_address(self._local_peer)
             due_s = self._identity.seconds_until_renewal()
             if due_s > 0 and not self._is_from_the_future():
                 await asyncio.sleep(min(due_s, MAX_CHECK_INTERVAL_S))
@@ -89,18 +89,24 @@ class NodeCertificateRenewer:
 
     async def _renew_for_new_address(self, local: PeerConfig) -> None:
         """Renew once the leader, which signs the address in the state, knows the new one."""
-        while local.host not in certificate_ip_addresses(self._identity.identity.cert_pem):
+        while self._lacks_address(local.host) or self._lacks_address(local.public_host):
             await self._ledger.wait_until(
                 lambda state: (
-                    local.name in state.nodes
+                    state.authority is not None
+                    and local.name in state.nodes
                     and state.nodes[local.name].agent == local.agent_address
                 )
             )
             try:
                 await self.renew_now()
+                if not self._lacks_address(local.host):
+                    return  # An older leader omits the public address. The next check asks again.
             except (MillError, OSError) as error:
                 log.warning("renewal_failed", reason=str(error))
             await asyncio.sleep(NEW_ADDRESS_RETRY_DELAY_S)
+
+    def _lacks_address(self, host: str) -> bool:
+        return host not in ("", *certificate_ip_addresses(self._identity.identity.cert_pem))
 
     def _is_from_the_future(self) -> bool:
         """Return True if the certificate is not valid yet, although this node's clock is right."""
@@ -117,8 +123,9 @@ class NodeCertificateRenewer:
         if node is None:
             raise Unavailable("cannot renew the node certificate: no cluster leader")
         csr_pem = self._identity.create_renewal_csr()
+        public_host = self._local_peer.public_host if self._local_peer else ""
         certificate = await renew_node_certificate(
-            node.agent, node.name, csr_pem, self._credentials, within_s=0.0
+            node.agent, node.name, csr_pem, self._credentials, within_s=0.0, public_host=public_host
         )
         renewed = self._identity.install_certificate(certificate)
         for reload in self._reload_callbacks:

@@ -18,7 +18,10 @@ from reconciler.versioned_structs import DECODE_ERRORS
 
 
 class PeerConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """The address, ports and capacity of a cluster node. `log_port` is the Raft port."""
+    """The address, ports and capacity of a cluster node. `log_port` is the Raft port.
+
+    `public_host` is the address at which users reach the node through NAT, or "".
+    """
 
     name: str
     number: int
@@ -28,6 +31,7 @@ class PeerConfig(msgspec.Struct, frozen=True, kw_only=True):
     agent_port: int
     cpu_milli: int
     memory_bytes: int
+    public_host: str = ""
 
     @property
     def api_address(self) -> str:

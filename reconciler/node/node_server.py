@@ -1138,8 +1138,11 @@ class NodeServer:
 
     def _create_api_backend(self, ca_pem: bytes) -> ApiServerDependencies:
         peers = PeerClient(self.ledger, self.credentials)
+        local = self.config.local_peer
+        outside_host = local.public_host or local.host
         return ApiServerDependencies(
             node=self.config.name,
+            public_api=local.public_host and f"{local.public_host}:{local.api_port}",
             is_ingress_ready=self._is_ingress_ready,
             ledger=self.ledger,
             history=StateHistory(self.replica),
@@ -1193,12 +1196,12 @@ class NodeServer:
             cluster_key=self.cluster_key,
             clock=self.cluster_clock,
             random_bytes=os.urandom,
-            ingress=f"{self.config.local_peer.host}:{self.config.http_port}",
+            ingress=f"{outside_host}:{self.config.http_port}",
             https_port=self.config.https_port,
             certificates=self.certificates,
             logins=self.logins,
             # in mill dev, the first node's address on every node
-            ports=self.config.local_peer.host,
+            ports=outside_host,
             token_usage=self.leadership.token_uses,
             backups=lambda: self.leadership.backups,
             images=self.images,

@@ -22,11 +22,13 @@ from reconciler.executor.leader.nodes.ca import CLUSTER_KEY_RPC, EmptyRequest, f
 from reconciler.executor.rpc.grpc_channels import PeerCredentials
 from reconciler.executor.rpc.messages import AGENT_SERVICE, encode
 from reconciler.node.certificate_renewal import NodeCertificateRenewer
+from reconciler.node.config import PeerConfig
 from reconciler.pki.certificates import (
     CertificateError,
     CsrSigner,
     NodeIdentity,
     certificate_expiry_time,
+    certificate_ip_addresses,
     create_ca,
     issue_tls_identity,
     load_identity,
@@ -78,6 +80,27 @@ def all_connected(agents: AgentPool, cluster: PkiCluster) -> bool:
 
 def fingerprint_of(pem: bytes) -> str:
     return hashlib.sha256(ssl.PEM_cert_to_DER_cert(pem.decode())).hexdigest()
+
+
+async def test_public_address_enters_the_certificate_and_survives_renewals(tmp_path: Path) -> None:
+    async with running_cluster(tmp_path, 2) as cluster, asyncio.TaskGroup() as group:
+        agent = cluster.agents["node-2"]
+        peer = PeerConfig(
+            name=agent.name, number=2, host=HOST, public_host="198.51.100.1", api_port=1,
+            log_port=2, agent_port=int(agent.address.split(":")[1]), cpu_milli=1, memory_bytes=1,
+        )  # fmt: skip
+        renewer = NodeCertificateRenewer(
+            cluster.ledger, agent.identity, agent.credentials, (), peer
+        )
+
+        def list_addresses() -> set[str]:
+            return set(certificate_ip_addresses(load_identity(tmp_path / agent.name).cert_pem))
+
+        running = group.create_task(renewer.run())
+        await wait_until(lambda: peer.public_host in list_addresses(), "the public address")
+        running.cancel()
+        await renewer.renew_now()
+        assert list_addresses() == {HOST, peer.public_host}
 
 
 @pytest.mark.slow

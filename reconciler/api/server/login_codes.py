@@ -24,7 +24,8 @@ def build_login_code_on_node(
     state = backend.ledger.state
     local_node = backend.node
     nodes = sorted(state.nodes.values(), key=lambda node: (node.name != local_node, node.name))
-    addresses = tuple(node.api for node in nodes)[:MAX_LOGIN_ADDRESSES]
+    known = (backend.public_api, *(node.api for node in nodes))
+    addresses = tuple(filter(None, known))[:MAX_LOGIN_ADDRESSES]
     uses_tls = any(address_to_base_url(node.api).startswith("https:") for node in nodes)
     fingerprint = ""
     if uses_tls:

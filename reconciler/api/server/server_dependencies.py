@@ -40,7 +40,7 @@ from reconciler.util.containment import FailureTracker
 class ApiServerDependencies(msgspec.Struct, frozen=True):
     """The dependencies of an API server.
 
-    `node`: this node's name.
+    `node`: this node's name. `public_api`: host:port of its API in front of NAT, or "".
     `ca`: the PEM that verifies other nodes' APIs; None if all are on loopback.
     `ingress`: host:port of this node's HTTP ingress. `https_port`: its HTTPS port, for hosts that
     have `certificates`. `ports`: the host on which raw ports listen.
@@ -67,6 +67,7 @@ class ApiServerDependencies(msgspec.Struct, frozen=True):
     ca: bytes | None = None
     ingress: str = "127.0.0.1:80"
     ports: str = "127.0.0.1"
+    public_api: str = ""
     https_port: int = 443
     certificates: HostCertificateCache | None = None
     logins: BasicAuthCredentialsCache | None = None

@@ -115,18 +115,20 @@ class NodeCertificateIssuer:
                 f"{self._ledger.leader or 'none'})"
             )
         node = await self._require_node(caller)
-        certificate = self.sign_node_certificate(node, request.csr)
+        certificate = self.sign_node_certificate(node, request.csr, request.public_host)
         log.info("certificate_renewed", node=caller)
         return SignCertificateResponse(certificate)
 
-    def sign_node_certificate(self, node: Node, csr_pem: bytes) -> bytes:
+    def sign_node_certificate(self, node: Node, csr_pem: bytes, public_host: str = "") -> bytes:
         """Sign a node's certificate, with the name and address from its record, not from
         the CSR.
+
+        Only the node knows its `public_host`. A false one gains nothing, because a node holds the
+        cluster key, and thereby the CA.
         """
         ca_pem, key_pem = decrypt_cluster_ca(self._ledger.state, self._cluster_key)
-        return self._signer.sign(
-            ca_pem, key_pem, csr_pem, node.name, (host_of_address(node.agent),)
-        )
+        hosts = tuple(filter(None, (host_of_address(node.agent), public_host)))
+        return self._signer.sign(ca_pem, key_pem, csr_pem, node.name, hosts)
 
     async def _require_node(self, name: str) -> Node:
         """Return a node's record from a linearizable read, since it may have just joined or been
@@ -178,9 +180,13 @@ class ClusterKeyResponse(msgspec.Struct, frozen=True):
 
 
 class SignCertificateRequest(msgspec.Struct, frozen=True):
-    """A certificate request (PEM, PKCS #10) for the caller's own name."""
+    """A certificate request (PEM, PKCS #10) for the caller's own name.
+
+    `public_host` is the caller's address in front of NAT, which an older leader ignores.
+    """
 
     csr: bytes
+    public_host: str = ""
 
 
 class SignCertificateResponse(msgspec.Struct, frozen=True):
@@ -213,14 +219,17 @@ async def fetch_cluster_key(
 
 
 async def renew_node_certificate(
-    address: str, leader: str, csr_pem: bytes, credentials: PeerCredentials, within_s: float = 30.0
+    address: str,
+    leader: str,
+    csr_pem: bytes,
+    credentials: PeerCredentials,
+    within_s: float = 30.0,
+    public_host: str = "",
 ) -> bytes:
     """Request a PEM certificate for this node's new key from the leader's agent."""
-    return (
-        await _call_with_retry(
-            address, leader, credentials, SIGN_RPC, SignCertificateRequest(csr_pem), within_s
-        )
-    ).certificate
+    request = SignCertificateRequest(csr_pem, public_host)
+    response = await _call_with_retry(address, leader, credentials, SIGN_RPC, request, within_s)
+    return response.certificate
 
 
 async def _call_with_retry[Q, A](
