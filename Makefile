@@ -38,14 +38,14 @@ BROWSER_PACKAGES := chromium fonts-dejavu-core
 UNPRIVILEGED_TEST_PACKAGES := $(UNIT_PACKAGES) $(BROWSER_PACKAGES) pebble
 # busybox-static would replace the busybox of Debian's initramfs; the tests then download their own copy.
 BUSYBOX_PACKAGE = $(if $(wildcard /bin/busybox),,busybox-static)
-TEST_PACKAGES := $(NODE_PACKAGES) $(DEMO_PACKAGES) $(UNPRIVILEGED_TEST_PACKAGES) $(BUSYBOX_PACKAGE) mariadb-client mariadb-server-core openssh-server puma redis-server ruby-sidekiq skopeo systemd zstd
+TEST_PACKAGES := $(NODE_PACKAGES) $(DEMO_PACKAGES) $(UNPRIVILEGED_TEST_PACKAGES) $(BUSYBOX_PACKAGE) mariadb-client mariadb-server-core openssh-server puma redis-server ruby-sidekiq skopeo sudo systemd zstd
 GO_PACKAGE = $(if $(shell command -v go),,golang-go)
 # The service of an installed PostgreSQL would also start a second version.
 POSTGRES_PACKAGE = $(if $(wildcard /usr/lib/postgresql/*/bin/initdb),,postgresql)
 BENCH_PACKAGES = buildah etcd-server caddy gcc libc6-dev $(POSTGRES_PACKAGE) $(GO_PACKAGE) $(TEST_PACKAGES)
 QEMU_PACKAGE = qemu-system-$(if $(filter aarch64,$(shell uname -m)),arm,x86)
 CLIENT_PACKAGES := $(POSTGRES_PACKAGE) redis-tools python3-psycopg python3-psycopg-pool python3-redis python3-pymysql python3-grpcio python3-urllib3
-SOAK_PACKAGES = $(CLIENT_PACKAGES) postgresql-postgis postgresql-postgis-scripts ruby-railties ruby-activerecord ruby-delayed-job-active-record ruby-mysql2 ruby-pg bundler libmariadb-dev pkg-config sqlite3 nodejs npm maven default-jdk-headless gcc libc6-dev ansible-core bubblewrap debootstrap mmdebstrap iptables $(QEMU_PACKAGE) $(GO_PACKAGE) $(TEST_PACKAGES)
+SOAK_PACKAGES = $(CLIENT_PACKAGES) postgresql-postgis postgresql-postgis-scripts ruby-railties ruby-activerecord ruby-delayed-job-active-record ruby-mysql2 ruby-pg bundler libmariadb-dev pkg-config sqlite3 nodejs npm maven default-jdk-headless gcc libc6-dev ansible-core bubblewrap debootstrap mmdebstrap iptables squashfs-tools $(QEMU_PACKAGE) $(GO_PACKAGE) $(TEST_PACKAGES)
 
 .DEFAULT_GOAL := help
 .PHONY: help venv docs zig envoy-module package release screenshots demo test test-slow coverage format check quick unit bench soak soak-mutants install clean

@@ -140,6 +140,7 @@ nav:
       - Raw TCP and UDP ports: reference/raw-ports.md
   - Cluster:
       - Installation: reference/install.md
+      - Servers over SSH: reference/ssh.md
       - Machines: reference/machines.md
       - Logs, shells and daily operations: reference/operations.md
       - Monitoring: reference/monitoring.md

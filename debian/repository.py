@@ -14,6 +14,7 @@ from pathlib import Path
 
 from debian.build import ARCHITECTURES
 from debian.signing import SigningKey
+from debian.tools import ROOT
 
 APT_DIR = "apt"
 POOL_DIR = Path(APT_DIR, "pool/main")
@@ -40,6 +41,7 @@ def write_repository(site: Path, url: str, key: SigningKey) -> list[str]:
     script = Path(__file__).with_name("install.sh.in").read_text()
     suites = " ".join(f"{system}:{suite}" for suite, system in SUITES.items())
     for placeholder, value in (
+        ("@APT_FUNCTIONS@", (ROOT / "reconciler/cli/ssh/apt_functions.sh").read_text()),
         ("@SUITES@", shlex.quote(suites)),
         ("@ARCHITECTURES@", shlex.quote(" ".join(architectures))),
         ("@KEY@", shlex.quote(public_key)),

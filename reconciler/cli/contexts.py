@@ -264,6 +264,14 @@ def remove_address_from_context(name: str, address: str) -> bool:
     return False
 
 
+def add_node_address(ca: str, address: str) -> None:
+    """Add the address of a new node to the contexts that trust this CA."""
+    with _edit_contexts() as saved:
+        for name, cluster in saved.clusters.items():
+            if cluster.ca.strip() == ca.strip() and not _has_address(cluster, (address,)):
+                saved.clusters[name] = replace(cluster, addresses=(*cluster.addresses, address))
+
+
 def replace_node_address(data: str, old: str, new: str) -> None:
     """Update the contexts of this machine's node, whose API has moved to another host:port."""
     if old == new or not contexts_file_path().exists():

@@ -34,6 +34,7 @@ def two_values(option: click.Option) -> tuple[str, str]:
     return {
         "NAME=VALUE": ("a=1", "b=2"),
         "IP[/N]": ("10.0.0.1/32", "10.0.0.2/32"),
+        "IP": ("10.0.0.1", "10.0.0.2"),
         "TIME": ("1h", "2h"),
         "COMMIT": ("aaaa", "bbbb"),
         "ID": ("aaaa", "bbbb"),
@@ -73,6 +74,7 @@ def test_two_values_of_any_option_are_both_kept_or_rejected() -> None:
         args = (option.opts[0], first, option.opts[-1], second)
         if option.multiple or isinstance(option, CommaListOption):
             value = parse(command, *args)[option.name]
+            value = tuple(map(str, value)) if isinstance(value, tuple) else value
             assert value in ((first, second), f"{first},{second}", {"a": "1", "b": "2"}), path
         else:
             with pytest.raises(click.UsageError, match="is given twice with different values"):

@@ -32,7 +32,7 @@ from tests.docs.pages import ROOT
 pytestmark = pytest.mark.slow
 
 LOCAL_COMMANDS = {
-    *("agent", "init", "join", "leave", "doctor", "dev", "dev kill", "dev start"),
+    *("agent", "init", "join", "upgrade", "leave", "doctor", "dev", "dev kill", "dev start"),
     *("validate", "fmt", "new", "import", "login", "logout", "context remove", "version"),
     *("open", "forward", "bisect", "git remote", "git wait", "top", "help", "images repair"),
 }

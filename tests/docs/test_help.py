@@ -20,7 +20,7 @@ VERBS = """
     Diagnose Discard
     Enable Export Fetch Find Format Forward Generate List List, Log Manage Mark Move Mute Open Pause
     Print Recover Release Register Remove Renew Replace Restore Resume Revoke Roll Run Save Send Set
-    Show Simulate Start Stop Supply Switch Test Upload Verify Wait
+    Show Simulate Start Stop Supply Switch Test Upgrade Upload Verify Wait
 """
 
 

@@ -21,7 +21,6 @@ NEEDS = {
     "reference/machines.md#restore-a-machine-from-a-disk-snapshot": "a provider's disk snapshot",
     "reference/security.md#renew-a-nodes-certificate": "a server that was off for a year",
     "reference/web-ui.md#configure-your-provider": "a Google Workspace domain",
-    "start/install.md#install-on-a-server": _DEBIAN_SERVER,
     "troubleshooting/disaster-recovery.md#every-agent-stops-at-one-log-entry": _SYSTEMD_SERVERS,
     "troubleshooting/disaster-recovery.md#recover-from-quorum-loss": _SYSTEMD_SERVERS,
 }

@@ -21,12 +21,11 @@ from pathlib import Path
 
 import yaml
 
-from debian.build import build_deb, install_support_files
 from debian.repository import POOL_DIR, write_repository
-from debian.runtime import PREFIX
 from debian.signing import create_trial_key
 from debian.tools import ROOT
 from reconciler.buildkitd.compiler import HOST_ARCHITECTURE
+from tests.packaging.linked_package import build_linked_package
 from tests.vm.boxes import SystemdBox, box_skip_reason, create_boxes
 from tests.vm.mill import node_statuses
 
@@ -73,14 +72,7 @@ def main() -> int:
 
 def write_linked_release(site: Path, staging_dir: Path) -> None:
     """Write a repository with a package for this host that runs the checkout."""
-    programs = staging_dir / PREFIX.relative_to("/") / "bin"
-    programs.mkdir(parents=True)
-    for program in ("python3", "mill"):
-        path = programs / program
-        path.write_text(f'#!/bin/sh\nexec {shlex.quote(f"{ROOT}/.venv/bin/{program}")} "$@"\n')
-        path.chmod(0o755)
-    install_support_files(staging_dir)
-    build_deb(staging_dir, HOST_ARCHITECTURE, site / POOL_DIR / f"mill_0_{HOST_ARCHITECTURE}.deb")
+    build_linked_package(staging_dir, site / POOL_DIR / f"mill_0_{HOST_ARCHITECTURE}.deb")
     with create_trial_key() as key:
         write_repository(site, URL, key)
 

@@ -143,6 +143,8 @@ def build_parts(sizes: Mapping[str, int] = {}) -> dict[str, Sequence[Command]]:
             _pytest("", "tests/machines/scripted_setup.py"),
             _module("tests.packaging.unattended"),
         ],
+        "ssh-setup": [_module("tests.packaging.over_ssh setup")],
+        "ssh-upgrade": [_module("tests.packaging.over_ssh upgrade")],
         "drill": [_pytest("", "tests/machines/rebuild_and_drill.py")],
         "rolling-upgrade": [_module("tests.machines.rolling")],
         "twenty-nodes": [_module("tests.machines.twenty_nodes")],

@@ -12,6 +12,7 @@ import os
 import secrets
 import sys
 from collections.abc import Callable
+from dataclasses import replace
 from itertools import islice
 from pathlib import Path
 
@@ -65,6 +66,17 @@ def back_up_cluster(
     """
     _check_replaceable(file)
     passphrase = _read_passphrases(passphrase_file, settings, new=True)[0]
+    _save_backup(settings, file, passphrase, stale=stale)
+
+
+def save_backup_with_key_file(settings: CliSettings, file: Path) -> None:
+    """Save a backup as `mill backup` does in a script, but print only its warnings."""
+    key = _load_backup_key(settings, new=True)
+    passphrase = _decode_passphrases(key, _backup_key_path(), str.strip, new=True)[0]
+    _save_backup(replace(settings, json=False, quiet=True), file, passphrase, stale=False)
+
+
+def _save_backup(settings: CliSettings, file: Path, passphrase: str, *, stale: bool) -> None:
     data = run_with_client(
         settings, lambda client: client.download(DownloadClusterBackup(passphrase), stale=stale)
     )

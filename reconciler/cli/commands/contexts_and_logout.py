@@ -81,7 +81,7 @@ def use_context(settings: CliSettings, name: str) -> None:
     print_success(
         settings, {"current": name}, lambda: [f"  switched to context {sanitize_line(name)}"]
     )
-    _warn_of_overrides(settings)
+    warn_of_overrides(settings)
 
 
 @context_command_group.command("remove")
@@ -122,7 +122,7 @@ def log_out(settings: CliSettings, force: bool) -> None:
             hint="list the saved contexts with: mill context list",
         )
     _forget_context(settings, name, force)
-    _warn_of_overrides(settings)
+    warn_of_overrides(settings)
 
 
 @click.command("whoami", cls=MillCommand)
@@ -174,7 +174,7 @@ def _forget_context(settings: CliSettings, name: str, force: bool) -> None:
     )
 
 
-def _warn_of_overrides(settings: CliSettings) -> None:
+def warn_of_overrides(settings: CliSettings) -> None:
     for variable in ("MILL_ADDRESS", "MILL_TOKEN"):
         if os.environ.get(variable):
             warn(f"{variable} is set and overrides the current context", settings)

@@ -90,7 +90,7 @@ def log_in(settings: CliSettings, line: tuple[str, ...], sso: bool, yes: bool) -
             hint="paste it there, or start again with: mill login --sso",
         )
     if credentials.token:
-        name = _choose_context_name(credentials)
+        name = choose_context_name(credentials)
         cluster = ClusterContext(credentials.addresses, credentials.token)
     else:
         name, earlier = _confirm_move_to_rebuilt_cluster(settings, credentials, yes)
@@ -271,7 +271,7 @@ def _send_call[R: msgspec.Struct](cluster: ClusterContext, call: Call[R]) -> R:
     return asyncio.run(send())
 
 
-def _choose_context_name(credentials: LoginCode) -> str:
+def choose_context_name(credentials: LoginCode) -> str:
     """Choose the name under which `mill login` saves a cluster's connection settings.
 
     This is the cluster's name, with a suffix if a context of that name already holds another token.
