@@ -220,10 +220,10 @@ class FileBackup(msgspec.Struct, kw_only=True):
         try:
             async with self.pause(note_delay) as frozen, timeout:
                 is_copying = True
+                names = ", ".join(frozen)
                 if frozen or delays:
                     note_delay()
                     await asyncio.sleep(0)  # a limit that is used up allows no copy
-                names = ", ".join(frozen)
                 self.on_progress(f"copying ({names} paused{remark})" if names else "copying")
                 try:
                     yield

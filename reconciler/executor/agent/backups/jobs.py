@@ -62,7 +62,11 @@ from reconciler.executor.agent.backups.restic import (
     snapshot_lineage_tag,
 )
 from reconciler.executor.agent.backups.restore_room import NoRoomForRestoreError, RestoreRoomGuard
-from reconciler.executor.agent.backups.store_directory import call_store, check_store_directory
+from reconciler.executor.agent.backups.store_directory import (
+    call_store,
+    check_store_directory,
+    remove_partial_packs,
+)
 from reconciler.executor.agent.backups.store_room import back_up_within_room
 from reconciler.executor.agent.backups.temporary_instances import BackupCheckNotRunError
 from reconciler.executor.agent.container_runtime_interface import (
@@ -550,6 +554,7 @@ class BackupJobRunner:
                 await restic.delete_snapshots(repository, ids)
             elif request.command or filter_complete_snapshots(history):
                 await restic.remove_unused_data(repository)
+            await remove_partial_packs(repository)
         except restic.BackupStoreError as error:
             log.warning("not_forgotten", count=0, reason=error.what)
 

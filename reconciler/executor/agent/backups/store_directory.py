@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable
+from pathlib import Path
 
 from reconciler.executor.agent.backups import restic
 from reconciler.executor.rpc.messages import ResticRepositoryConfig
@@ -51,6 +52,18 @@ async def call_store[T](store: str, call: Callable[[], T], max_silence_s: float)
         return await asyncio.wait_for(call_in_daemon_thread(call), timeout_s)
     except TimeoutError:
         raise _describe_timeout(store, timeout_s) from None
+
+
+async def remove_partial_packs(repository: restic.ResticRepository) -> None:
+    """Delete the files that restic was writing when it was killed. No prune removes them."""
+
+    def remove() -> None:
+        for path in Path(repository.location).glob("data/*/*-tmp-*"):
+            with contextlib.suppress(OSError):
+                path.unlink()
+
+    if repository.location.startswith("/"):
+        await call_store(repository.location, remove, repository.max_silence_s)
 
 
 def _describe_timeout(store: str, timeout_s: float) -> restic.StoreTimeoutError:

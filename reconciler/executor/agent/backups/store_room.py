@@ -15,7 +15,7 @@ from reconciler.executor.agent.backups.restore_room import (
     describe_shortage,
     get_reserve_bytes,
 )
-from reconciler.executor.agent.backups.store_directory import call_store
+from reconciler.executor.agent.backups.store_directory import call_store, remove_partial_packs
 from reconciler.util.sizes import format_approximate_size
 
 _NO_ROOM = "the backup would fill the disk of the backup store"
@@ -62,11 +62,5 @@ async def back_up_within_room[T](
         await asyncio.gather(task, return_exceptions=True)
     with contextlib.suppress(restic.BackupStoreError):  # the next prune removes the rest
         await restic.remove_unused_data(repository)
-        await call(_remove_partial_packs)
+        await remove_partial_packs(repository)
     raise restic.StoreFullError(f"{_NO_ROOM}: {shortage}", hint=_HINT)
-
-
-def _remove_partial_packs(directory: Path) -> None:
-    """Delete the files that restic was writing when it was killed. No prune removes them."""
-    for path in directory.glob("data/*/*-tmp-*"):
-        path.unlink(missing_ok=True)
