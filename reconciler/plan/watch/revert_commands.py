@@ -10,7 +10,7 @@ from reconciler.fsm.apply_deploys import affected_workloads, list_earlier_undone
 from reconciler.fsm.commands import EndDeployWatch, RevertDeploy, StoreSpec
 from reconciler.fsm.deploy_ids import deploy_number
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Deploy, DeployFailure, ReplicaSlot, ServiceChange
+from reconciler.fsm.state_records import Deploy, DeployFailure, ServiceChange
 from reconciler.language.spec import spec_hash
 from reconciler.plan.access.kept_rules import keep_access_in_revert
 from reconciler.plan.diff import MANUAL_OWNER
@@ -39,9 +39,8 @@ def make_revert_commands(
         reason = "it had not passed its watch, and failed when a rollback restored it"
         failure = replace(failure, reason=f"{reason}: {failure.reason}")
     if failed.has_default_watch:
-        failure = replace(
-            failure, reason=f"{failure.reason}; {advise_skipping_watch(failure.service)}"
-        )
+        advice = advise_skipping_watch(failure.service)
+        failure = replace(failure, reason=f"{failure.reason}; {advice}")
     if hotfixes := list_hotfixes_undone_by_revert(state, undone[0], changes):
         # Every message about the revert quotes this reason, and some shorten it at the end.
         gone = " and ".join(f"the hotfix {key} is gone" for key in hotfixes)
@@ -60,10 +59,8 @@ def make_revert_commands(
                 endings.append(make_handover(state, other, reason, failed.id))
             else:
                 endings.append(make_early_watch_end(state, other, reason))
-            if (
-                any(is_hotfix_change(other, change) for change in other.changes)
-                and not other.has_default_watch
-            ):
+            is_hotfix = any(is_hotfix_change(other, change) for change in other.changes)
+            if is_hotfix and not other.has_default_watch:
                 warnings += (
                     f"this rollback ends the watch of hotfix {other.id}, so a failure of that "
                     "hotfix is no longer rolled back automatically",
@@ -94,10 +91,7 @@ def _store_scaled_specs(
     """
     specs = {}
     changes = []
-    for placed in planned:
-        # Healing places the replicas that have not started yet.
-        slots = tuple(slot if slot.keep else ReplicaSlot("") for slot in placed.slots)
-        change = replace(placed, slots=slots)
+    for change in planned:
         spec = state.specs.get(change.spec_hash)
         if spec is None or spec.per_node or spec.replicas == len(change.slots):
             changes.append(change)

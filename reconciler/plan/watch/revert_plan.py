@@ -22,7 +22,6 @@ from reconciler.fsm.state_records import (
     PinnedSecretVersion,
     ReplicaSlot,
     Revision,
-    Service,
     ServiceChange,
 )
 from reconciler.language.spec import ServiceSpec, referenced_service_names
@@ -125,17 +124,17 @@ def plan_deploy_revert(
 ) -> tuple[ServiceChange, ...]:
     """Return a revert's changes, whose slots have only the standbys. Raises MillError."""
     records = {service.name: service for service in deploy.before}
-    undone = {
-        change.service: change
-        for change in list_changes_to_revert(state, deploy, failed_service)
-        if change.action != "unchanged"
-        if change.watch_ms or not _still_runs_as_before(state, records.get(change.service))
-    }
-    revisions = {
-        name: revision
-        for name in undone.keys() & records.keys()
-        if (revision := records[name].find_revision(records[name].live))
-    }
+    undone = {}
+    revisions = {}
+    for change in list_changes_to_revert(state, deploy, failed_service):
+        name = change.service
+        old = records[name].find_revision(records[name].live) if name in records else None
+        # After a build that produced the same image, a revert would only restart the service.
+        live = _find_live_twin(state, name, old) if old and not change.watch_ms else None
+        is_same = old and live and (old.secrets, old.generation) == (live.secrets, live.generation)
+        if change.action != "unchanged" and not is_same:
+            undone[name] = change
+            revisions |= {name: old} if old else {}
     desired = [
         DesiredService(
             _keep_later_scaling(state, undone[name], state.spec_of_revision(revision)),
@@ -291,17 +290,22 @@ def _describe_useless_revert(
 
 def _is_same_version(state: State, deploy: Deploy, changes: Sequence[ServiceChange]) -> bool:
     """Return True if a revert's `changes` would restore only what runs, as after `mill restart`."""
-    if any(change.action != "unchanged" for change in deploy.tasks):
-        return False
-    for change in changes:
-        live = state.live_revision(change.service)
-        if live is None or change.action != "update" or change.secrets != live.secrets:
-            return False
-        old_spec = state.specs[change.spec_hash]
-        live_spec = state.spec_of_revision(live)
-        if not is_same_version_and_scale(old_spec, change.digest, live_spec, live.digest):
-            return False
-    return True
+    return all(change.action == "unchanged" for change in deploy.tasks) and all(
+        change.action == "update"
+        and (live := _find_live_twin(state, change.service, change))
+        and live.secrets == change.secrets
+        for change in changes
+    )
+
+
+def _find_live_twin(state: State, name: str, old: Revision | ServiceChange) -> Revision | None:
+    """Return a service's live revision if it has the same version and scale as `old`."""
+    live = state.live_revision(name)
+    spec = state.specs.get(old.spec_hash)
+    if live is None or spec is None:
+        return None
+    is_same = is_same_version_and_scale(spec, old.digest, state.spec_of_revision(live), live.digest)
+    return live if is_same else None
 
 
 def find_shared_dependency_outage(state: State, deploy: Deploy, revert: ServiceChange) -> str:
@@ -337,15 +341,17 @@ def _find_service_without_node(
     freed = replace(freed, allocations={**freed.allocations, **live})
     for change in with_port or restored:
         name = change.service
-        if any(slot.keep for slot in change.slots):
-            continue
-        if name != failed_service and not list_replicas(state, name):
-            continue
-        spec = state.specs[change.spec_hash]
-        needs = (name, spec.cpu_milli, spec.memory_bytes, change.digest, set(state.nodes), spec)
-        if not isinstance(find_node_for_replica(freed, *needs, count_standbys=False), str):
+        is_needed = name == failed_service or list_replicas(state, name)
+        has_standby = any(slot.keep for slot in change.slots)
+        if is_needed and not has_standby and not _has_room(freed, change, count_standbys=False):
             return name
     return ""
+
+
+def _has_room(state: State, change: ServiceChange, *, count_standbys: bool = True) -> bool:
+    spec = state.specs[change.spec_hash]
+    needs = (spec.name, spec.cpu_milli, spec.memory_bytes, change.digest, set(state.nodes), spec)
+    return isinstance(find_node_for_replica(state, *needs, count_standbys=count_standbys), str)
 
 
 def list_untried_servers(
@@ -374,7 +380,8 @@ def awaits_reverted_containers(state: State, service: str) -> bool:
     failed = state.deploys.get(revert.reverts) if revert else None
     if live is None or failed is None:
         return False
-    change = failed.find_service_change(service) or ServiceChange(service=service, action="update")
+    change = get_origin_of_service(state, failed, service).find_service_change(service)
+    change = change or ServiceChange(service=service, action="update")
     return _excludes_other_version(change, state.spec_of_revision(live)) and any(
         alloc.status == "stopping" and alloc.revision < live.number
         for alloc in state.active_allocs_of_service(service)
@@ -386,16 +393,13 @@ def _goes_in_batches(state: State, failed: ServiceChange, revert: ServiceChange)
     because the whole old version has not started first. The new replicas serve until theirs is
     healthy.
     """
-    if failed.strategy != "rolling" or len(revert.slots) < 2:
-        return False
-    if any(slot.keep for slot in revert.slots):
+    if failed.strategy != "rolling" or len(revert.slots) < 2 or any(s.keep for s in revert.slots):
         return False
     spec = state.specs[revert.spec_hash]
     if len(failed.slots) > 1 and allows_unavailable_replica(spec, state.live_spec(spec.name)):
         return True
-    needs = (spec.name, spec.cpu_milli, spec.memory_bytes, revert.digest, set(state.nodes), spec)
-    has_room = isinstance(find_node_for_replica(state, *needs), str)
-    return has_room and bool(failed.watch_ms) and not _excludes_other_version(failed, spec)
+    may_overlap = bool(failed.watch_ms) and not _excludes_other_version(failed, spec)
+    return may_overlap and _has_room(state, revert)
 
 
 def _needs_reverted_server(
@@ -418,24 +422,6 @@ def _without_allocs(state: State, allocs: Collection[Allocation]) -> State:
     return replace(state, allocations={k: a for k, a in state.allocations.items() if k not in ids})
 
 
-def _still_runs_as_before(state: State, previous: Service | None) -> bool:
-    """Return True if a service runs what its earlier record did, as after a build that produced the
-    same image. Reverting it would only restart it.
-    """
-    if previous is None:
-        return False
-    old = previous.find_revision(previous.live)
-    live = state.live_revision(previous.name)
-    return (
-        old is not None
-        and live is not None
-        and (old.secrets, old.generation) == (live.secrets, live.generation)
-        and is_same_version_and_scale(
-            state.spec_of_revision(old), old.digest, state.spec_of_revision(live), live.digest
-        )
-    )
-
-
 def _keep_later_scaling(state: State, failed: ServiceChange, spec: ServiceSpec) -> ServiceSpec:
     """Return the spec to restore, with the replicas that a user has set during a default watch."""
     live = state.live_spec(failed.service)
@@ -456,9 +442,7 @@ def _keep_rotated_secrets(
     set and applied during the watch. The values that they replaced may be revoked.
     """
     live = state.live_revision(failed.service)
-    if live is None or is_same_version_and_scale(
-        state.spec_of_revision(previous), previous.digest, state.spec_of_revision(live), live.digest
-    ):
+    if live is None or _find_live_twin(state, failed.service, previous):
         # The version is the same, so only the new secret values can have caused the failure.
         return previous.secrets
     rotated = {
