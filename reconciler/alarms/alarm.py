@@ -58,6 +58,8 @@ class Alarm(msgspec.Struct, frozen=True, kw_only=True):
     """The ids of the faults that it is known to rest on. Any other `cause` is a guess."""
     affects: frozenset[str] = frozenset()
     """The services and tasks that run on the failed thing, or declare a dependency on it."""
+    stopped_dependencies: tuple[str, ...] = ()
+    """The services that its workload needs, and that a user has scaled to zero."""
     own_severity: Severity | None = None
     """Set for a root cause, whose `severity` is that of its worst symptom."""
 

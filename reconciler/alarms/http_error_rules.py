@@ -9,6 +9,7 @@ from reconciler.alarms.inputs import AlarmEvaluationInputs
 from reconciler.fsm.http_errors import HttpErrorEpisode
 from reconciler.fsm.state import State
 from reconciler.language.alarm_kinds import AlarmKind
+from reconciler.plan.needed_services import list_suspected_services
 from reconciler.plan.releases.migrations import (
     list_migration_warnings,
     list_unreleased_migration_deploys,
@@ -69,7 +70,21 @@ def _advise(state: State, service: str, episode: HttpErrorEpisode, is_recovering
     deploy = state.deploys.get(revision.deploy) if revision else None
     if deploy is None or deploy.started_ms > episode.since_ms:
         return hint
+    if _was_dependency_stopped(state, service, deploy.started_ms, episode.since_ms):
+        return hint
     return f"{hint}; if the last change caused the errors, roll it back"
+
+
+def _was_dependency_stopped(state: State, service: str, deployed_ms: int, failed_ms: int) -> bool:
+    """Return True if a needed service was stopped after a deploy, until the errors began."""
+    spec = state.live_spec(service)
+    owner = state.services[service].owner
+    for needed in list_suspected_services(state, spec, owner) if spec else ():
+        revisions = state.services[needed.name].revisions
+        earlier = [item for item in revisions if deployed_ms < item.at_ms <= failed_ms]
+        if any(not state.spec_of_revision(item).replicas for item in earlier[-2:]):
+            return not needed.per_node
+    return False
 
 
 def _was_reverted(state: State, service: str, episode: HttpErrorEpisode) -> bool:

@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
 from reconciler.alarms.alarm import Alarm, format_name_list
 from reconciler.alarms.inputs import AlarmEvaluationInputs
+from reconciler.alarms.stop_reminders import count_declared_replicas
 from reconciler.errors import suggest_longer_deadline
 from reconciler.fsm.resource_uses import RunningWorkload, iter_running_workloads
 from reconciler.fsm.state import State
 from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.language.shared_limits_and_parsers import MAX_REPLICAS
 from reconciler.language.spec import ServiceSpec
-from reconciler.plan.needed_services import iter_needed_services
+from reconciler.plan.needed_services import list_suspected_services
 from reconciler.plan.service_traffic import ServiceTraffic
 from reconciler.plan.serving import SignOfLife, find_sign_of_life, is_routed_while_unhealthy
 from reconciler.plan.stored_reasons import is_probe_timeout
@@ -36,23 +37,41 @@ def add_incident_advice(
     """Return the alarm with the facts and the commands that a person needs first."""
     alarm = _add_advice_of_kind(state, observed, alarm, now_ms)
     traits = alarm.kind.traits
-    if traits.has_workload_subject and traits.notifies and not traits.is_intentional:
-        return _prepend_hint(alarm, "; ".join(_iter_surrounding_facts(state, alarm.subject)))
-    return alarm
-
-
-def _iter_surrounding_facts(state: State, name: str) -> Iterator[str]:
-    """Name a workload's stopped dependencies, and the one-off runs beside it.
-
-    A run's command is left out, because it may contain a password.
-    """
+    if not traits.has_workload_subject or not traits.notifies or traits.is_intentional:
+        return alarm
     workloads = {item.spec.name: item for item in iter_running_workloads(state)}
-    if (workload := workloads.get(name)) is None:
-        return
-    needed = list(iter_needed_services(state, workload.spec, workload.owner))
-    if stopped := [spec.name for spec in needed if not spec.replicas and not spec.per_node]:
-        verb = "is" if len(stopped) == 1 else "are"
-        yield f"it needs {format_name_list(stopped)}, which {verb} scaled to zero"
+    if (workload := workloads.get(alarm.subject)) is None:
+        return alarm
+    needed = list_suspected_services(state, workload.spec, workload.owner)
+    alarm = _prepend_hint(alarm, _describe_manual_runs(state, workloads, workload, needed))
+    return _advise_starting(state, alarm, needed)
+
+
+def _advise_starting(state: State, alarm: Alarm, needed: Sequence[ServiceSpec]) -> Alarm:
+    """Make it the first step to start the needed services that a user has stopped."""
+    stopped = [spec.name for spec in needed if not spec.replicas and not spec.per_node]
+    if not stopped:
+        return alarm
+    names = format_name_list(stopped)
+    fact = f"it needs {names}, which {'is' if len(stopped) == 1 else 'are'} scaled to zero"
+    counts = {name: count_declared_replicas(state, state.services[name]) for name in stopped}
+    commands = [f"mill scale {name}={count}" for name, count in counts.items() if count]
+    if not commands:  # their manifests stop them
+        return _prepend_hint(alarm, fact)
+    names = format_name_list([name for name in stopped if counts[name]])
+    hint = f"{fact}: start {names}" + (f". If that does not help, {alarm.hint}" * bool(alarm.hint))
+    return replace(
+        alarm, hint=hint, command=" && ".join(commands), stopped_dependencies=tuple(stopped)
+    )
+
+
+def _describe_manual_runs(
+    state: State,
+    workloads: Mapping[str, RunningWorkload],
+    workload: RunningWorkload,
+    needed: Sequence[ServiceSpec],
+) -> str:
+    """Name the one-off runs beside a workload, but not their commands, which may have passwords."""
     related = {spec.name for spec in needed} | {
         other for other, item in workloads.items() if _get_stack(item) == _get_stack(workload)
     }
@@ -61,9 +80,8 @@ def _iter_surrounding_facts(state: State, name: str) -> Iterator[str]:
         for run in sorted(state.runs.values(), key=lambda run: run.scheduled_ms)
         if run.cause == "manual" and not run.has_ended and run.name in related
     ]
-    if runs:
-        noun, verb = ("run", "is") if len(runs) == 1 else ("runs", "are")
-        yield f"the one-off {noun} {format_name_list(runs)} {verb} active"
+    noun, verb = ("run", "is") if len(runs) == 1 else ("runs", "are")
+    return f"the one-off {noun} {format_name_list(runs)} {verb} active" if runs else ""
 
 
 def _get_stack(workload: RunningWorkload) -> tuple[object, ...]:

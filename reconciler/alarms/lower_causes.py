@@ -19,7 +19,6 @@ from reconciler.alarms.alarm import Alarm, find_root_cause
 from reconciler.alarms.incident_memory import INCIDENT_WINDOW_MS, IncidentMemory
 from reconciler.alarms.inputs import AlarmEvaluationInputs
 from reconciler.alarms.resource_rules import disk_alarm_part, list_file_systems
-from reconciler.alarms.service_rules import list_recent_notes
 from reconciler.alarms.user_impact import find_failed_deploy
 from reconciler.errors import reports_full_disk
 from reconciler.executor.rpc import resource_usage as names
@@ -28,6 +27,7 @@ from reconciler.fsm.state_records import persistent_volumes
 from reconciler.language.alarm_kinds import AlarmKind
 from reconciler.language.spec import Workload
 from reconciler.plan.needed_services import iter_needed_services
+from reconciler.plan.recent_events import list_recent_notes
 
 _TASK_KINDS = (AlarmKind.TASK, AlarmKind.SCHEDULE)
 _WORKLOAD_KINDS = (AlarmKind.SERVICE, AlarmKind.RESTARTS, AlarmKind.ERRORS, *_TASK_KINDS)

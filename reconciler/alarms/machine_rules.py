@@ -8,7 +8,6 @@ from reconciler.alarms.alarm import Alarm, FaultScope, format_name_list, make_al
 from reconciler.alarms.inputs import AlarmEvaluationInputs, ReportedNodeHealth
 from reconciler.alarms.link_rules import list_nodes_that_reach
 from reconciler.alarms.resource_rules import evaluate_resource_alarms
-from reconciler.alarms.service_rules import list_recent_notes
 from reconciler.errors import reports_full_disk
 from reconciler.executor.rpc.messages import MachineFault
 from reconciler.fsm.apply_nodes import all_nodes_support_encryption
@@ -22,6 +21,7 @@ from reconciler.fsm.node_versions import (
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Node
 from reconciler.language.alarm_kinds import AlarmKind
+from reconciler.plan.recent_events import list_recent_notes
 from reconciler.util.clock import format_rfc3339
 from reconciler.util.containment import contain
 from reconciler.util.durations import format_human_duration

@@ -11,7 +11,6 @@ from reconciler.alarms.deploy_outages import find_deploy_outage
 from reconciler.alarms.incident_memory import INCIDENT_WINDOW_MS
 from reconciler.alarms.inputs import ReportedNodeHealth
 from reconciler.fsm.apply_allocations import FULL_NODE_NOTE
-from reconciler.fsm.events import ClusterEventData
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
     ENDED_STATUSES,
@@ -29,6 +28,7 @@ from reconciler.plan.diff import outdated_secret_warnings
 from reconciler.plan.lingering import is_last_resort
 from reconciler.plan.merged_warnings import merge_warnings
 from reconciler.plan.placement import CapacityShortage
+from reconciler.plan.recent_events import list_recent_notes
 from reconciler.plan.releases.next_step import find_next_step_for_service
 from reconciler.plan.restart_policy import (
     FRESH_ROOT_AFTER_STARTS,
@@ -143,6 +143,7 @@ def evaluate_service_alarms(
                     cause=cause,
                     hint=advise_on_service_left_down(state, name) or _describe_healing(spec, live),
                     command=f"mill logs {history.alloc} --previous",
+                    log_source=history.alloc,
                 )
                 cause = f"restarts:{name}"
             if desired and (outage := find_deploy_outage(state, spec, allocs, now_ms, nodes or {})):
@@ -391,6 +392,7 @@ def _missing_replicas_alarm(
     waiting_line = f"{name} is waiting: {reason}. {hint[:1].upper()}{hint[1:]}" if reason else ""
     summary = f"{name} is down" if not healthy else f"{name} has {healthy} of {desired} replicas"
     detail = reason or unhealthy_reason
+    failing = (a.id for a in allocs if a.live and a.status in ("starting", "running") and a.reason)
     return Alarm(
         kind=AlarmKind.SERVICE,
         subject=name,
@@ -409,6 +411,7 @@ def _missing_replicas_alarm(
         impact="" if healthy else _describe_outage_impact(name, spec, state),
         hint=hint,
         command="" if reason else f"mill logs {name}",
+        log_source="" if reason else next(failing, ""),
     )
 
 
@@ -508,22 +511,6 @@ def _collect_failure_histories(state: State, now_ms: int) -> dict[str, _FailureH
             history.restarts = history.restarts + 1
             history.since_ms = at_ms
     return histories
-
-
-def list_recent_notes(state: State, from_ms: int) -> Iterator[tuple[int, ClusterEventData]]:
-    """Yield the cluster events about allocations and nodes since `from_ms`, with their times,
-    newest first.
-    """
-    for chunk in reversed(state.events):
-        notes = [
-            (event.at_ms, event.data) for event in chunk if isinstance(event.data, ClusterEventData)
-        ]
-        for at_ms, note in reversed(notes):
-            if at_ms < from_ms:
-                return
-            yield at_ms, note
-        if chunk[0].at_ms < from_ms:
-            return
 
 
 def _degraded_since_ms(state: State, live: list[Allocation], allocs: list[Allocation]) -> int:

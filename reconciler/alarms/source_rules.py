@@ -31,6 +31,7 @@ from reconciler.plan.releases.failed_rebuilds import (
 from reconciler.plan.releases.history import find_release_history
 from reconciler.plan.releases.hotfixes import list_hotfixed_workloads
 from reconciler.plan.releases.next_step import find_next_step_for_source, find_undone_hold
+from reconciler.plan.releases.obstacle_effects import build_obstacle_rows
 from reconciler.plan.releases.obstacles import awaits_only_approval, list_source_obstacles
 from reconciler.plan.releases.release_advice import advise_release
 from reconciler.plan.stored_reasons import is_empty_repository, is_routine_wait
@@ -122,6 +123,8 @@ def _find_source_alarm(state: State, source: Source, now_ms: int) -> Alarm | Non
     if since_ms is None:
         return None
     summary = f"source {name} is {source.status}"
+    obstacle = next(iter(build_obstacle_rows(list_source_obstacles(state, source))), None)
+    choices = advise_release(source, obstacle.describe_choices()) if obstacle and not step else ""
     reason = _summarize_reason(advise_release(source, source.reason))
     reason = reason or "its latest commit is not deployed yet"
     if source.status == "deploying":
@@ -132,16 +135,16 @@ def _find_source_alarm(state: State, source: Source, now_ms: int) -> Alarm | Non
     hint = step.advice if step else _HINTS_BY_STATUS[source.status].format(target=target)
     if is_unreachable and not step and hosted_repository_name(source.url):
         hint = f"see the reason and the steps in: mill git show {name}"  # it has no credentials
-    commands = [item.command for item in list_source_obstacles(state, source)]
-    if commands and commands[0] and not step:
-        hint += f"; to deploy this commit anyway, run: {advise_release(source, commands[0])}"
+    if obstacle and choices:
+        fix = hint if source.status == "failing" else obstacle.fix or hint
+        hint = advise_release(source, replace(obstacle, fix=fix).describe_choices())
     return Alarm(
         kind=AlarmKind.SOURCE,
         subject=name,
         severity="failed",
         since_ms=since_ms,
         is_unreachable=is_unreachable,
-        summary=f"{summary}: {reason}",
+        summary=f"{summary}: {reason.removesuffix(f'; {choices}')}",
         status_lines=(f"{summary} since {format_rfc3339(since_ms)}: {reason}",),
         failed_ms=0 if source.status == "deploying" else None,
         impact=describe_impact_of_failure(state, source),

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from reconciler.alarms.alarm import Alarm, make_alarm
-from reconciler.fsm.deploy_ids import deploy_order
 from reconciler.fsm.environment_names import PRODUCTION_NAMES
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import STOP_REMINDER_MS, Service, Source
 from reconciler.language.alarm_kinds import AlarmKind
-from reconciler.language.spec import ServiceSpec, Workload
+from reconciler.language.spec import Workload
+from reconciler.plan.releases.running import find_declared_spec
 from reconciler.util.containment import contain
 
 
@@ -24,8 +24,7 @@ def evaluate_stop_reminders(
             spec = state.live_spec(name)
             if not stop or not spec or spec.replicas or now_ms - stop.at_ms < STOP_REMINDER_MS:
                 continue
-            declared = _find_declared_spec(state, service)
-            replicas = declared.replicas if declared else 1
+            replicas = count_declared_replicas(state, service)
             if replicas and _is_in_production(state, spec, service.owner):
                 yield make_alarm(
                     AlarmKind.STOPPED,
@@ -81,12 +80,7 @@ def _is_in_production(state: State, spec: Workload, owner: str) -> bool:
     return environment in PRODUCTION_NAMES and owner not in state.preview_sources
 
 
-def _find_declared_spec(state: State, service: Service) -> ServiceSpec | None:
-    """Return the spec in a service's manifest, or None if it is no longer recorded."""
-    if service.owner in state.sources:
-        return state.specs.get(service.source_spec_hash)
-    for deploy in sorted(state.deploys.values(), key=deploy_order, reverse=True):
-        is_manifest = deploy.origin.kind == "manual" and deploy.committed and not deploy.reverted_by
-        if is_manifest and (change := deploy.find_service_change(service.name)):
-            return state.specs.get(change.spec_hash)
-    return None
+def count_declared_replicas(state: State, service: Service) -> int:
+    """Return the replicas in a service's manifest, or 1 if that is no longer recorded."""
+    declared = find_declared_spec(state, service)
+    return declared.replicas if declared else 1

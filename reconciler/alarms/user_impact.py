@@ -128,7 +128,8 @@ def find_failed_deploy(state: State, alarm: Alarm) -> Deploy | None:
     if source is None or source.status != "failing" or source.hold is not None:
         return None
     newest = find_last_git_deploy(state, source.name, source.head)
-    return newest if newest and (newest.outcome == "rolled_back" or newest.reverted_by) else None
+    has_failed = newest and newest.outcome in ("rolled_back", "rollback_failed")
+    return newest if newest and (has_failed or newest.reverted_by) else None
 
 
 def _format_sentence(text: str, names: list[str]) -> str:

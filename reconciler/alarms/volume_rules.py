@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from reconciler.alarms.alarm import Alarm, format_name_list, make_alarm
 from reconciler.alarms.deploy_rules import ROLLBACK_ALARM_DURATION_MS
 from reconciler.alarms.inputs import AlarmEvaluationInputs
-from reconciler.alarms.service_rules import list_recent_notes
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import (
     CLUSTER_BACKUP_KEY,
@@ -28,6 +27,7 @@ from reconciler.plan.backups.verification import (
     find_verification_problem,
 )
 from reconciler.plan.data.image_directories import unpersisted_data_warnings
+from reconciler.plan.recent_events import list_recent_notes
 from reconciler.plan.repository_repair import advise_repository_repair
 from reconciler.plan.volume_recovery import list_volume_outcomes
 from reconciler.plan.volumes import requested_volume_size

@@ -35,13 +35,22 @@ _ROUTINE_WARNING_RE = re.compile(
     r"|source \S+ is protected: only an admin may deploy this manually"
     r"|rolling \S+ back to "
     r"|after this rollback, source \S+ is held"
+    r"|this (is|may be) an upgrade of .*; the deploy first backs up "
+    r"|backing up volume \S+ before the upgrade$"
+    r"|the upgrade waits for another job "
+    r"|(deploy \S+: )?the migration .* is not undone, but may have changed nothing$"
 )
-"""The current wording of the warnings that are routine for a hotfix or a rollback."""
+"""The current wording of the steps, and of what every hotfix, rollback or upgrade announces."""
+
+
+def is_routine_notice(text: str) -> bool:
+    """Return True if a plan's or deploy's message is shown as a note, and not as a warning."""
+    return bool(_ROUTINE_WARNING_RE.match(text))
 
 
 def format_warning(text: str) -> str:
     """Return the line for a plan's or deploy's warning. A routine notice has no prefix."""
-    return f"  {text}" if _ROUTINE_WARNING_RE.match(text) else WARNING_PREFIX + text
+    return f"  {text}" if is_routine_notice(text) else WARNING_PREFIX + text
 
 
 class DeployProgressFormatter:

@@ -69,10 +69,10 @@ def format_release_name(release: ReleaseRow) -> str:
 
 
 def describe_obstacle(obstacle: ObstacleRow) -> str:
-    """Return an obstacle's text, with the command that removes the obstacle."""
+    """Return an obstacle's text, with the ways to remove the obstacle."""
     if obstacle.command in obstacle.text:
         return obstacle.text
-    return f"{obstacle.text} ({obstacle.command})"
+    return f"{obstacle.text}; {obstacle.describe_choices()}"
 
 
 def build_release_refusal(source: str, steps: ReleaseSteps) -> Conflict:
@@ -87,7 +87,7 @@ def build_release_refusal(source: str, steps: ReleaseSteps) -> Conflict:
 
 
 def list_obstacle_notes(source: SourceRow) -> list[tuple[str, str]]:
-    """Return each obstacle's text and command. A text that the status shows becomes its kind.
+    """Return each obstacle's text and choices. A text that the status shows becomes its kind.
 
     While a source is paused, only the command that ends the pause is shown, since others may fail.
     """
@@ -96,7 +96,7 @@ def list_obstacle_notes(source: SourceRow) -> list[tuple[str, str]]:
     return [
         (
             item.kind if item.text in reasons else item.text.partition("\n")[0],
-            "" if is_paused and index else item.command,
+            "" if is_paused and index else item.describe_choices(),
         )
         for index, item in enumerate(source.obstacles or ())
     ]

@@ -71,9 +71,8 @@ def format_other_conditions(source: SourceRow) -> list[str]:
         reason = item.reason.partition("\n")[0]
         text = reason if reason.startswith(item.status) else f"{item.status}: {reason}"
         lines.append(f"  also       {text.removesuffix(': ')}")
-    for text, command in list_obstacle_notes(source):
-        advice = "freed by a fix, or by" if "--retry" in command else "freed by"
-        lines.append(f"  obstacle   {text}" + (f"; {advice}: {command}" if command else ""))
+    for text, choices in list_obstacle_notes(source):
+        lines.append(f"  obstacle   {text}" + (f"; {choices}" if choices else ""))
     return [sanitize_line(reword_for_person(source, line)) for line in lines]
 
 

@@ -343,6 +343,8 @@ class Service(ImmutableRecord, frozen=True, kw_only=True, rename={"source_spec_h
     """Versions of secrets that a user's rollback has undone: see `plan/rejected_secrets.py`."""
     unexplained_stop: UnexplainedStop | None = ignorable_by_older_nodes(None)
     """It outlasts a release that starts the service, whose rollback may stop it again."""
+    stop_reason: str = ignorable_by_older_nodes("")
+    """The reason for a user's scaling to zero, with that user's name. It lasts just as long."""
 
     def find_revision(self, number: int) -> Revision | None:
         """Return the retained revision with this number, or None."""

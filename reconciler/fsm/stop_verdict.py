@@ -20,12 +20,13 @@ class StopVerdict(VersionedStruct, frozen=True):
     elapsed_ms: int = 0
 
     def describe(self) -> str:
-        """Describe the end for users, such as `exited with code 0 after 3.1s`."""
+        """Describe the end for users, such as `exited with code 0, 3.1s after its stop signal`."""
         match self.cause:
             case "exit" if not self.elapsed_ms:
                 return f"exited with code {self.exit_code}"
             case "exit":
-                return f"exited with code {self.exit_code} after {self.elapsed_ms / 1000:.1f}s"
+                delay = f"{self.elapsed_ms / 1000:.1f}s"
+                return f"exited with code {self.exit_code}, {delay} after its stop signal"
             case "signal" if self.exit_code == EXIT_KILLED:
                 return "ended at once: no handler for its stop signal"
             case "signal":

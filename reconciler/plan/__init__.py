@@ -39,5 +39,6 @@ judged after its switch.
 | Which DNS records must follow a move? | `public_hosts` |
 | Is a service in maintenance mode? | `maintenance` |
 | Which warnings are shown as one? | `merged_warnings` |
+| What has happened lately, as during a watch? | `recent_events` |
 | Of which kind is a stored text? | `warning_labels`, `stored_reasons` |
 """

@@ -2,11 +2,19 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import persistent_volumes
-from reconciler.language.spec import ServiceSpec, Workload, referenced_service_names
+from reconciler.language.spec import (
+    LiteralTextPart,
+    ServiceSpec,
+    Workload,
+    referenced_service_names,
+)
+
+_HOST_RE = re.compile(r"(?:^|@|//)([a-z0-9-]+)(?:\.mill)?(?=[:/]|$)")
 
 
 def iter_needed_services(state: State, spec: Workload, owner: str) -> Iterator[ServiceSpec]:
@@ -33,3 +41,15 @@ def iter_needed_services(state: State, spec: Workload, owner: str) -> Iterator[S
                 other = state.live_spec(name)
                 if other is not None and persistent_volumes(other):
                     yield other
+
+
+def list_suspected_services(state: State, spec: Workload, owner: str) -> list[ServiceSpec]:
+    """Return the needed services, and those that seem to be a host in the workload's variables.
+
+    That is a guess, so use it only to word a message.
+    """
+    parts = (part for variable in spec.env for part in variable.value)
+    texts = (part.text for part in parts if isinstance(part, LiteralTextPart))
+    hosts = sorted({host for text in texts for host in _HOST_RE.findall(text)} - {spec.name})
+    suspects = (*iter_needed_services(state, spec, owner), *map(state.live_spec, hosts))
+    return list({suspect.name: suspect for suspect in suspects if suspect}.values())

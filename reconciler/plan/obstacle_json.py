@@ -6,13 +6,26 @@ import msgspec
 
 
 class ObstacleRow(msgspec.Struct, frozen=True):
-    """A reason why a commit is not deployed. `command` is "" if only a push or time frees it."""
+    """A reason why a commit is not deployed. `command` is "" if only a push or time frees it.
+
+    `fix` is the safe way on, if `command` is not. `effect` introduces the command, and says what it
+    loses, as in `to deploy now, and skip every gate, run`.
+    """
 
     kind: str
     text: str
     command: str
     workloads: tuple[str, ...] = ()
     deploy: str = ""
+    fix: str = ""
+    effect: str = ""
+
+    def describe_choices(self) -> str:
+        """Return the ways on, as in `push a fix. Or, to retry, run: …`, or "" without a command."""
+        if not self.command:
+            return ""
+        choice = f"{self.effect or 'run'}: {self.command}"
+        return f"{self.fix}. Or, {choice}" if self.fix else choice
 
 
 class ReleaseSteps(msgspec.Struct, frozen=True, kw_only=True):

@@ -403,8 +403,7 @@ def list_rollback_warnings(
                 f"{change.service} is unavailable while it restarts, and the data in its volume is "
                 "not rolled back"
             )
-    # A migration runs with every new image, and mill cannot see whether it had work to do.
-    migrations = [f"{text}, if it changed anything" for text in list_migration_warnings(undone)]
+    migrations = list_migration_warnings(undone, "if it changed anything")
     if migrations:
         migrations.append("a later fix or revert must keep the files of migrations that ran")
     return (

@@ -48,7 +48,9 @@ def has_recorded_migration(deploy: Deploy, task: str) -> bool:
     """Return True if a failed deploy has run a task. Before 0.14.0, only a warning said so."""
     name = deploy.origin.commit[:7] or deploy.id
     warning = f"the migration {task} ran for {name} and is not undone"
-    return task in deploy.migrations_run or warning in deploy.warnings
+    return task in deploy.migrations_run or any(
+        text.startswith(warning) for text in deploy.warnings
+    )
 
 
 def is_pull_failure(reason: str) -> bool:

@@ -25,6 +25,7 @@ from reconciler.api.types.rows import (
 )
 from reconciler.api.types.sources import SourceRow
 from reconciler.api.types.volumes import VolumeBackupRow, VolumeCopyRow, VolumeResponse
+from reconciler.language.build_block import BUILT_IMAGE_REPOSITORY
 from reconciler.plan.plan_json import ServicePlan, TaskPlan
 from reconciler.ui.cluster_snapshot import ClusterSnapshot
 from reconciler.ui.deploy_views import DeployView
@@ -166,7 +167,6 @@ def _add_rollback_plan(
 ) -> ActionButton:
     if plan is None:
         step = f"Its settings and mounts go back too; see mill rollback {service} --dry-run."
-        # There is also no plan if the rollback would change only access rules.
         return replace(button, steps=(*button.steps, step), can_restore_access=True)
     # The form has its own sentence about the hold, which depends on a checkbox.
     warnings = (f"Warning: {text}." for text in plan.warnings if "use --hold" not in text)
@@ -207,7 +207,8 @@ def _rollback_action(
     old_tag = image_tag(service.image)
     new_tag = image_tag(previous.image)
     image = (("image", old_tag, new_tag),) if old_tag != new_tag else ()
-    target = (previous.commit or "")[:7] or (new_tag if image else f"revision {previous.number}")
+    has_tag = image and not previous.image.startswith(BUILT_IMAGE_REPOSITORY)
+    target = (previous.commit or "")[:7] or (new_tag if has_tag else f"revision {previous.number}")
     # With --to, the command would also bring back that revision's number of replicas.
     to = f" --to {previous.number}" if previous.replicas == service.replicas.desired else ""
     return ActionButton(
@@ -412,7 +413,7 @@ def _build_data_replacement(
     )
 
 
-def build_resolve_button(hotfix: HotfixRow) -> ActionButton | None:
+def build_resolve_button(source: SourceRow, hotfix: HotfixRow) -> ActionButton | None:
     """Return the button that resolves a hotfix, or None unless the server advises resolving."""
     record = hotfix.record
     if not record or not record.resolvable_commit:
@@ -427,7 +428,9 @@ def build_resolve_button(hotfix: HotfixRow) -> ActionButton | None:
         steps=(
             f"Declares that {commit[:7]} has the fix, although it differs from the hotfix in: "
             f"{record.differences}.",
-            "The hotfix runs until that commit, or a later one, has passed the gates.",
+            "The hotfix runs until that commit, or a later one, has passed the gates."
+            if source.gates
+            else "The commit is then deployed without another confirmation.",
         ),
     )
 

@@ -12,7 +12,6 @@ from reconciler.ui.change_list import build_change_view
 from reconciler.ui.cluster_snapshot import ClusterSnapshot, find_deploy
 from reconciler.ui.deploy_views import DeployView, build_deploy_view, index_deploys_by_revision
 from reconciler.ui.formatting import capitalize_and_add_period, format_time_span, seconds_between
-from reconciler.util.terminal_styles import strip_styles
 
 RANK_OUTAGE, RANK_FAILURE, RANK_PREPRODUCTION, RANK_WARNING, RANK_INTENTIONAL = range(5)
 """The positions of the server's priorities in ALARM_PRIORITIES."""
@@ -44,6 +43,7 @@ class AlarmCard(msgspec.Struct, frozen=True, kw_only=True):
     evidence: str = ""
     next_step: str = ""
     link: tuple[str, str] = ("", "")
+    stopped_dependencies: tuple[str, ...] = ()
     commands_intro: str = ""
     commands: tuple[tuple[str, str], ...] = ()
     subjects: tuple[str, ...] = ()
@@ -94,11 +94,13 @@ def _build_alarm_card(
         author = last_change.author
         commit = last_change.commit
         change = f"{root.last_change.summary}, {before} before"
-    evidence = strip_styles(deploy.record.logs[-1]) if deploy and deploy.record.logs else ""
+    evidence = ""
     if log := next((alarm.log for alarm in (root, *symptoms) if alarm.log), None):
         evidence = (
             f"{log.alloc}, {format_time_span(seconds_between(log.at, state.now))} ago: {log.line}"
         )
+    if root.stopped_dependencies:
+        intro = "Start it with:"
     rank = _get_rank(root)
     source = state.find_source(root.subject) if root.kind == AlarmKind.SOURCE else None
     return AlarmCard(
@@ -119,6 +121,7 @@ def _build_alarm_card(
         change=change,
         evidence=evidence,
         link=link,
+        stopped_dependencies=root.stopped_dependencies or (),
         commands_intro=intro if command else "",
         commands=((command, description),) if command else (),
         subjects=tuple(alarm.subject for alarm in (root, *symptoms)),

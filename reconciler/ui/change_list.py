@@ -9,6 +9,7 @@ from reconciler.api.status_display import list_outages
 from reconciler.api.types.changes import ChangeRow
 from reconciler.api.types.rows import DeployRecord
 from reconciler.ui.cluster_snapshot import ClusterSnapshot
+from reconciler.ui.deploy_views import is_discarded_hotfix
 from reconciler.ui.formatting import format_user_name, join_names
 
 _ICON_BY_STATUS = {"running": "busy", "done": "ok", "failed": "bad"}
@@ -68,13 +69,20 @@ def build_change_view(change: ChangeRow, *, is_reverted: bool = False) -> Change
     )
 
 
-def _add_deploy_facts(view: ChangeView, deploy: DeployRecord | None) -> ChangeView:
+def _add_deploy_facts(
+    state: ClusterSnapshot, view: ChangeView, deploy: DeployRecord | None
+) -> ChangeView:
     if deploy is None:
         return view
+    if is_discarded_hotfix(state, deploy):
+        effect = f"discarded by {deploy.rolled_back_by}"
+        view = replace(view, status="discarded", icon="inactive", effect=effect)
     if deploy.outcome == "cancelled" and not view.row.replaced:
         effect = f"cancelled by {deploy.cancelled_by}" if deploy.cancelled_by else "cancelled"
         view = replace(view, status="cancelled", icon="inactive", effect=effect)
     scaling = f"scaled to {deploy.scaled_to}" if isinstance(deploy.scaled_to, int) else ""
+    if scaling and deploy.origin.subject:
+        scaling += f": {deploy.origin.subject}"
     approval = f"approved by {deploy.origin.approved_by}" if deploy.origin.approved_by else ""
     parts = (view.effect, scaling, approval, *list_outages(deploy))
     return replace(view, effect="; ".join(filter(None, parts)))
@@ -88,6 +96,7 @@ def list_change_views(state: ClusterSnapshot, *, previews: bool = False) -> list
     deploys = {deploy.id: deploy for deploy in state.deploys}
     return [
         _add_deploy_facts(
+            state,
             build_change_view(change, is_reverted=change.deploy in reverted),
             deploys.get(change.deploy),
         )

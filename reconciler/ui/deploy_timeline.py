@@ -56,11 +56,14 @@ class TimelineStep(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class DeployTimeline(msgspec.Struct, frozen=True, kw_only=True):
-    """A deploy's progress. `switched` is the period after the traffic switch."""
+    """A deploy's progress. `switched` is the period after the traffic switch. `wait` is what a
+    running deploy has announced that it waits for, such as a backup or a failing page.
+    """
 
     rows: list[TimelineRow]
     steps: list[TimelineStep]
     failure_reason: str
+    wait: str
     rollback_at: float | None
     switched: Span | None
     elapsed: Span
@@ -100,6 +103,8 @@ def build_deploy_timeline(state: ClusterSnapshot, deploy: DeployView) -> DeployT
         start = times_s.get("starting", end_s)
         end = times_s.get("healthy", end_s)
         pulled = min(start, phase_times.get("pulled", end_s))
+        is_culprit = container.name == deploy.container and not deploy.is_reverted
+        is_ready = "healthy" in times_s and not is_culprit
         return TimelineRow(
             name=container.name,
             node=container.node,
@@ -108,7 +113,7 @@ def build_deploy_timeline(state: ClusterSnapshot, deploy: DeployView) -> DeployT
             wait=to_percent_span(pulled, start),
             start=to_percent_span(start, end),
             took=format_time_span(end - start),
-            state="ready" if "healthy" in times_s else "busy" if live else "failed",
+            state="ready" if is_ready else "busy" if live else "failed",
         )
 
     allocations = [container for container in containers if not container.is_task]
@@ -116,6 +121,7 @@ def build_deploy_timeline(state: ClusterSnapshot, deploy: DeployView) -> DeployT
         rows=[build_row(container) for container in containers],
         steps=_summarize_phases(allocations, phase_times, live),
         failure_reason=failure_reason,
+        wait=_find_wait(state.events, deploy) if live else "",
         rollback_at=to_percent_span(end_s, end_s)[0] if is_rolling_back else None,
         switched=to_percent_span(phase_times["routed"], elapsed_s)
         if "routed" in phase_times
@@ -131,10 +137,27 @@ def summarize_deploy_progress(timeline: DeployTimeline) -> str:
         return "rolling back"
     if timeline.switched:
         return "traffic switched; stopping old containers"
+    if timeline.wait:
+        return timeline.wait
     step = next((phase for phase in timeline.steps if phase.state == "now"), timeline.steps[-1])
     if not step.total:
         return "no containers started yet"
     return f"{step.count} of {step.total} {step.name.lower()}"
+
+
+def _find_wait(events: tuple[EventRow, ...], deploy: DeployView) -> str:
+    """Return a deploy's last passing message, unless the service that it names, or else any
+    container, has moved on.
+    """
+    message = ""
+    for event in (item for item in events if item.deploy == deploy.id):
+        data = convert_response(event.data, ProgressEventData)
+        subject = message.partition(" ")[0]
+        if data.phase == "warning":
+            message = message if data.message in (deploy.record.warnings or ()) else data.message
+        elif subject not in deploy.names or (data.service == subject and not data.alloc):
+            message = ""
+    return message
 
 
 def _collect_phase_times(

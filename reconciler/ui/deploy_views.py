@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from urllib.parse import urlencode
+
 import msgspec
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from reconciler.api.deploy_progress_text import is_routine_notice
 from reconciler.api.status_display import list_outages
 from reconciler.api.types.rows import DeployRecord
-from reconciler.ui.cluster_snapshot import ClusterSnapshot
+from reconciler.ui.cluster_snapshot import ClusterSnapshot, find_deploy
 from reconciler.ui.formatting import format_count, format_user_name, join_names
 
 IN_PROGRESS_OUTCOMES = ("running", "rolling_back")
@@ -19,10 +22,11 @@ class DeployView(msgspec.Struct, frozen=True, kw_only=True):
     """A deploy, prepared for display.
 
     `names`: the services and tasks that it changes. `running_commit`: the commit that all of them
-    run afterwards, if it is the same. `last_action`: a later restart or scaling. `culprit`: the
-    service or task that caused the failure, and `container` its allocation or run. A deploy
+    run afterwards, if it is the same. `last_action`: a later restart or scaling. `container`: the
+    allocation or run that caused the failure. A deploy
     `has_failed` before its traffic switch, and `is_reverted` after it. One that `is_cancelled`
     counts as failed, but is never called rolled back. `traffic` says whether its services serve.
+    `logs_query` selects the failed version's lines on the Logs page.
     """
 
     record: DeployRecord
@@ -45,10 +49,13 @@ class DeployView(msgspec.Struct, frozen=True, kw_only=True):
     is_reverted: bool
     is_watch_interrupted: bool
     building: tuple[str, ...]
-    culprit: str
     container: str
     failure: str
     traffic: str
+    logs_query: str
+    is_discarded: bool
+    notes: list[str]
+    warnings: list[str]
 
 
 def build_deploy_view(state: ClusterSnapshot, deploy: DeployRecord) -> DeployView:
@@ -62,11 +69,12 @@ def build_deploy_view(state: ClusterSnapshot, deploy: DeployRecord) -> DeployVie
     container_of = max(
         (name for name in names if reason.startswith(f"{name}-")), key=len, default=""
     )
-    culprit = deploy.failed_for or container_of
+    container = reason.split()[0] if container_of else ""
     commits = {commit.commit[:7] for commit in change.commits.values()} if change else set()
     summary = change.summary if change else origin.subject or join_names(names)
     if deploy.scaled_to is not UNSET:
         summary += f" to {format_count(deploy.scaled_to, 'replica')}"
+        summary += f": {origin.subject}" if change and origin.subject else ""
     return DeployView(
         record=deploy,
         id=deploy.id,
@@ -87,11 +95,31 @@ def build_deploy_view(state: ClusterSnapshot, deploy: DeployRecord) -> DeployVie
         is_reverted=bool(deploy.reverted_by),
         is_watch_interrupted=bool(deploy.watch and deploy.watch.result == "interrupted"),
         building=deploy.building or (),
-        culprit=culprit,
-        container=reason.split()[0] if container_of else "",
-        failure=_describe_failure(deploy, culprit, bool(container_of)),
+        container=container,
+        failure=deploy.cause or "",
         traffic=_describe_traffic(deploy),
+        logs_query=_format_logs_query(deploy, container),
+        is_discarded=is_discarded_hotfix(state, deploy),
+        notes=[text for text in deploy.warnings or () if is_routine_notice(text)],
+        warnings=[text for text in deploy.warnings or () if not is_routine_notice(text)],
     )
+
+
+def _format_logs_query(deploy: DeployRecord, container: str) -> str:
+    if container:
+        return urlencode({"name": container})
+    if deploy.build_failed:
+        return ""
+    names = deploy.failed_for or (" ".join(deploy.watch.services) if deploy.watch else "")
+    return urlencode({"name": names, "since": deploy.started_at}) if names else ""
+
+
+def is_discarded_hotfix(state: ClusterSnapshot, deploy: DeployRecord) -> bool:
+    """Return True if a commit, and not a rollback, has undone a manual deploy."""
+    if deploy.origin.kind != "manual" or deploy.reverted_by or not deploy.rolled_back_by:
+        return False
+    successor = find_deploy(state.deploys, deploy.rolled_back_by)
+    return successor is not None and successor.origin.kind == "git"
 
 
 def _describe_traffic(deploy: DeployRecord) -> str:
@@ -106,17 +134,6 @@ def _describe_traffic(deploy: DeployRecord) -> str:
     if deploy.outcome == "running":
         return "Traffic stays on the previous revisions until all new containers are healthy."
     return f"Traffic {'stays' if is_running else 'stayed'} on the previous revisions."
-
-
-def _describe_failure(deploy: DeployRecord, culprit: str, container_failed: bool) -> str:
-    """Say in a few words what failed; "" if no single service or task caused the failure."""
-    if not culprit:
-        return ""
-    if deploy.build_failed:
-        return f"{culprit} could not be built"
-    if any(task.name == culprit for task in deploy.tasks):
-        return f"{culprit} failed"
-    return f"{culprit} never became healthy" if container_failed else f"{culprit} could not start"
 
 
 def index_deploys_by_revision(state: ClusterSnapshot) -> dict[tuple[str, int], DeployView]:

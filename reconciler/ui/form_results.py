@@ -14,7 +14,7 @@ _MESSAGE_BY_ACTION = {
     "drain": "Drain requested",
     "forget": "Volume marked as lost",
     "pause": "Schedule paused",
-    "release": "Commit released",
+    "release": "Release requested",
     "resolve": "Hotfix resolved",
     "restore": "Restore started",
     "resume": "Source resumed",

@@ -38,7 +38,7 @@ async def fetch_discard_buttons(
         result = await plans.fetch_plan(
             state, source, f"discard {name}", lambda: _plan(api, source, name)
         )
-        return _build_button(source, hotfix, result) if result else None
+        return _build_button(state, source, hotfix, result) if result else None
 
     buttons = await asyncio.gather(*map(fetch_button, hotfixes[:MAX_PLANS_PER_PAGE]))
     return [button for button in buttons if button]
@@ -53,7 +53,7 @@ async def _plan(api: InProcessApiClient, source: SourceRow, name: str) -> PlanRe
 
 
 def _build_button(
-    source: SourceRow, hotfix: HotfixSummary, result: PlanResult
+    state: ClusterSnapshot, source: SourceRow, hotfix: HotfixSummary, result: PlanResult
 ) -> ActionButton | None:
     discard = result.discard
     if discard is None:
@@ -78,6 +78,16 @@ def _build_button(
             f"Deploys {discard.commit[:7]} “{discard.subject}” in place of the {noun} of "
             f"{join_names(hotfix.workloads)}.",
             *([f"These files return to git: {join_names(hotfix.files)}."] if hotfix.files else []),
+            *(
+                f"{name} has a volume, so it is down until its new container is healthy."
+                for name in hotfix.workloads
+                if row.record and any(name in volume.services for volume in state.volumes)
+            ),
+            *(
+                f"Warning: this starts {service.name}, which is stopped: {service.stop_reason}."
+                for service in state.services
+                if service.stop_reason and service.name in hotfix.workloads
+            ),
             *(f"Warning: {text}." for text in discard.warnings or ()),
         ),
     )

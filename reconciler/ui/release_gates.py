@@ -4,16 +4,20 @@ from __future__ import annotations
 
 import hashlib
 import re
+from collections.abc import Iterable, Sequence
 from urllib.parse import urlencode
 
 import msgspec
 from msgspec.structs import replace
 
+from reconciler.api.deploy_progress_text import is_routine_notice
 from reconciler.api.plan_display import keeps_running_version, list_visible_changes
 from reconciler.api.types.plans import DeployPlanResponse
 from reconciler.api.types.release_gates import GatedCommitRow
 from reconciler.api.types.sources import SourceRow
+from reconciler.plan.obstacle_json import ObstacleRow
 from reconciler.plan.plan_json import ServicePlan, TaskPlan
+from reconciler.plan.releases.obstacles import GATE_KINDS
 from reconciler.ui.action_buttons import ActionButton
 from reconciler.ui.formatting import capitalize_and_add_period, join_names
 from reconciler.ui.waiting_commit_plans import PlanResult, get_next_commit
@@ -40,6 +44,9 @@ class WaitingCommit(msgspec.Struct, frozen=True, kw_only=True):
     result: PlanResult | None
     plan_rows: list[PlanRow]
     omitted_rows: int
+    obstacles: list[ObstacleRow]
+    warnings: list[str]
+    notes: list[str]
     buttons: list[ActionButton]
 
 
@@ -63,14 +70,33 @@ def build_waiting_commit(source: SourceRow, result: PlanResult | None) -> Waitin
     """Return the commit that waits at a source's gates for display, or None if none waits."""
     if not source.gated:
         return None
-    rows = _list_plan_rows(result.plan) if result and result.plan else []
+    plan = result.plan if result else None
+    rows = _list_plan_rows(plan) if plan else []
+    obstacles = _list_obstacles(source, plan)
+    texts = _omit_obstacles(plan.warnings if plan else (), obstacles)
+    notices = plan.review.notices if plan and plan.review else ()
     return WaitingCommit(
+        obstacles=obstacles,
+        warnings=[text for text in texts if not is_routine_notice(text)],
+        notes=[*filter(is_routine_notice, texts), *notices],
         row=source.gated,
         result=result,
         plan_rows=rows[:MAX_PLAN_ROWS],
         omitted_rows=max(len(rows) - MAX_PLAN_ROWS, 0),
         buttons=_approval_actions(source, source.gated, result),
     )
+
+
+def _list_obstacles(source: SourceRow, plan: DeployPlanResponse | None) -> list[ObstacleRow]:
+    """Return a source's obstacles, after those that only the plan of its waiting commit shows."""
+    recorded = source.obstacles or ()
+    kinds = {*GATE_KINDS, *(item.kind for item in recorded)}
+    planned = plan.obstacles if plan else None
+    return [*(item for item in planned or () if item.kind not in kinds), *recorded]
+
+
+def _omit_obstacles(warnings: Iterable[str], obstacles: Sequence[ObstacleRow]) -> list[str]:
+    return [text for text in warnings if not any(item.text in text for item in obstacles)]
 
 
 def _list_plan_rows(plan: DeployPlanResponse) -> list[PlanRow]:
@@ -141,10 +167,13 @@ def describe_planned_commit(source: SourceRow, plan: DeployPlanResponse) -> list
 def add_plan_to_button(
     button: ActionButton, source: SourceRow, result: PlanResult | None
 ) -> ActionButton:
-    """Add the subject and the changes of the commit that ends a button's path, if it is planned."""
+    """Add the subject and the changes of the commit that ends a button's path, or say where they
+    are.
+    """
     plan = result.plan if result else None
     if plan is None or not button.path.endswith(f"/{plan.commit}"):
-        return button
+        command = f"mill plan --source {source.name} --commit {button.path.rpartition('/')[2][:7]}"
+        return replace(button, steps=(*button.steps, f"Its plan is not shown here; see: {command}"))
     steps = (*button.steps, *describe_planned_commit(source, plan))
     return replace(button, steps=steps, changes=list_confirmed_changes(plan))
 
@@ -231,14 +260,16 @@ def _approval_actions(
     obstacles = (plan.obstacles if plan else None) or row.obstacles or ()
     unplanned = f"{commit[:7]} “{waiting.subject}” cannot be planned, so its changes are unknown."
     others = [f"The commit still waits: {o.text}." for o in obstacles if o.kind != "approval"]
-    others += map(capitalize_and_add_period, (plan.hotfix_warnings or ()) if plan else ())
+    warnings = _omit_obstacles((plan.hotfix_warnings or ()) if plan else (), obstacles)
+    others += map(capitalize_and_add_period, warnings)
+    is_refused = any(item.kind not in GATE_KINDS for item in obstacles)
     return [
         ActionButton(
             name=f"Approve {commit[:7]}",
             path=f"/sources/{source}/approve/{commit}",
             command=f"mill git approve {source} --commit {commit[:7]}",
             submit_label=f"Approve {commit[:7]} for {source}",
-            is_primary=not row.hold and row.status != "suspended",
+            is_primary=not (is_refused or row.hold or row.status == "suspended"),
             expected=" ".join(_list_shown_facts(plan).values()) if plan else "",
             changes=list_confirmed_changes(plan) if plan else (),
             steps=(

@@ -54,6 +54,7 @@ templates = Environment(
 )
 templates.tests["allowed"] = lambda button, may_make: may_make(button.call)
 templates.filters.update(
+    split_at_code=formatting.split_at_code,
     run_result=describe_run_result,
     volume_status=classify_volume,
     protection=describe_protection,

@@ -9,11 +9,13 @@ from contextlib import suppress
 import msgspec
 from msgspec.structs import replace
 
+from reconciler.api.calls import Call
 from reconciler.api.calls.plans import PlanSourceRollback
 from reconciler.api.calls.releases import ListReleases
 from reconciler.api.calls.sources import ShowSource
+from reconciler.api.deploy_progress_text import is_routine_notice
 from reconciler.api.source_display import format_release_name
-from reconciler.api.types.plans import SourceRollbackPlanResponse
+from reconciler.api.types.plans import ServiceRollbackPlanResponse, SourceRollbackPlanResponse
 from reconciler.api.types.releases import ReleaseRow
 from reconciler.api.types.sources import SourceRow
 from reconciler.ui.action_buttons import ActionButton, list_changed_settings
@@ -37,6 +39,7 @@ class SourceReleases(msgspec.Struct, frozen=True, kw_only=True):
     """The details of a source that the cluster status lacks. The keys are release ids."""
 
     warnings: tuple[str, ...] = ()
+    notes: tuple[str, ...] = ()
     releases: dict[str, ReleaseRow] = {}
     offers: dict[str, RollbackOffer] = {}
 
@@ -60,7 +63,8 @@ async def fetch_source_releases(
         targets = []
     offers = await asyncio.gather(*(_fetch_offer(api, source, target) for target in targets))
     return SourceReleases(
-        warnings=tuple(warning.removesuffix(".") for warning in warnings),
+        warnings=tuple(text.removesuffix(".") for text in warnings if not is_routine_notice(text)),
+        notes=tuple(filter(is_routine_notice, warnings)),
         releases={release.id: release for release in releases},
         offers=dict(zip(targets, offers, strict=True)),
     )
@@ -91,7 +95,7 @@ def build_cancel_buttons(source: SourceRow) -> list[ActionButton]:
 async def _fetch_offer(api: InProcessApiClient, source: SourceRow, target: str) -> RollbackOffer:
     try:
         async with asyncio.timeout(PLAN_TIMEOUT_S):
-            plan = await _fetch_plan(api, source.name, target)
+            plan = await fetch_rollback_plan(api, PlanSourceRollback(source.name, to=target))
     except ApiResponseError as error:
         problem = capitalize_and_add_period(error.what)
         if error.hint:
@@ -104,13 +108,15 @@ async def _fetch_offer(api: InProcessApiClient, source: SourceRow, target: str) 
     return RollbackOffer([_build_rollback_button(source, plan)])
 
 
-async def _fetch_plan(api: InProcessApiClient, name: str, to: str) -> SourceRollbackPlanResponse:
+async def fetch_rollback_plan[Plan: (SourceRollbackPlanResponse, ServiceRollbackPlanResponse)](
+    api: InProcessApiClient, call: Call[Plan]
+) -> Plan:
     """Return a rollback's plan, also if the rollback is possible only with `restore_access`."""
     try:
-        return await api.call(PlanSourceRollback(name, to=to))
+        return await api.call(call)
     except ApiResponseError as error:
         with suppress(ApiResponseError):
-            plan = await api.call(PlanSourceRollback(name, to=to, restore_access=True))
+            plan: Plan = await api.call(replace(call, restore_access=True))
             warning = "this rollback is possible only if you restore the earlier access rules"
             return replace(plan, keeps_access=True, warnings=(*plan.warnings, warning))
         raise error

@@ -197,7 +197,7 @@ def build_host_views(state: ClusterSnapshot) -> list[HostView]:
 
 SOURCE_STATUS_DISPLAY = {
     "synced": ("ok", "Synced with git."),
-    "deploying": ("busy", "Deploying the latest commit."),
+    "deploying": ("busy", "A commit is being deployed."),
     "waiting": ("busy", "Waiting for another deploy, a watch or capacity."),
     "failing": ("bad", "Sync failed."),
     "unreachable": ("bad", "The repository is unreachable."),
@@ -259,7 +259,8 @@ def build_source_view(
         or (source.hold and source.hold.undone_by and source.hold.undone_by == deploy.reverted_by)
     ]
     is_explained = bool(source.status == "gated" and source.gated) or any(
-        commit.deploy.has_failed and commit.deploy.record.origin.commit == source.head
+        (commit.deploy.has_failed or commit.deploy.id == source.reason)
+        and commit.deploy.record.origin.commit == source.head
         for commit in commits
         if source.status != "synced"  # its reason then reports a failed rebuild
     )
@@ -274,7 +275,7 @@ def build_source_view(
     resolves = [
         release_gates.add_plan_to_button(button, source, plan)
         for fix in hotfixes
-        if (button := action_buttons.build_resolve_button(fix.first))
+        if (button := action_buttons.build_resolve_button(source, fix.first))
     ]
     releases = release_gates.build_release_buttons(source, plan)
     # No poll reads the gates for a rolled-back head, so a closed window may refuse its release.
@@ -312,6 +313,8 @@ def _describe_sync_status(source: SourceRow, stage: StageRow | None) -> tuple[st
     icon, summary = SOURCE_STATUS_DISPLAY.get(source.status, ("warn", f"Status: {source.status}."))
     if stage and stage.rollback and source.status in ("held", "failing"):
         return icon, ""
+    if source.status == "deploying" and source.head:
+        return icon, f"Deploying {source.head[:7]}."
     if source.status == "waiting" and source.tags and not source.tag:
         return icon, "Waiting."
     if source.status == "suspended" and source.conditions and source.conditions[0].by:

@@ -69,7 +69,7 @@ class WaitingCommitPlanCache:
         self, api: InProcessApiClient, cluster: ClusterSnapshot
     ) -> dict[str, PlanResult | None]:
         """Return the plans by source: None for one that is not ready."""
-        waiting = [source for source in cluster.sources if source.gated or source.next_release]
+        waiting = [source for source in cluster.sources if has_waiting_commit(cluster, source)]
         sources = [] if api.stale else waiting[:MAX_PLANS_PER_PAGE]  # only the leader plans
 
         async def fetch(source: SourceRow) -> tuple[str, PlanResult | None]:
@@ -114,6 +114,13 @@ class WaitingCommitPlanCache:
             self._plans[key] = cached
         await asyncio.wait([cached.request], timeout=PLAN_TIMEOUT_S)
         return cached.latest
+
+
+def has_waiting_commit(cluster: ClusterSnapshot, source: SourceRow) -> bool:
+    """Return True if a button of a source deploys a commit: Approve, Release or Resolve."""
+    records = (row.record for row in cluster.hotfixes if row.source == source.name)
+    is_resolvable = any(record and record.resolvable_commit for record in records)
+    return bool(source.gated or source.next_release or is_resolvable)
 
 
 def get_next_commit(source: SourceRow) -> str:

@@ -95,7 +95,7 @@ def test_source_that_stays_unreachable_is_announced_once() -> None:
 @pytest.mark.parametrize(
     ("edits", "ending"),
     [
-        ({"source.quarantined": (NEW,)}, "anyway, run: mill git release prod"),
+        ({"source.quarantined": (NEW,)}, "try it again with: mill git release prod"),
         ({"source.obstacles": (Obstacle("invalid", "no such secret"),)}, "push to main"),
         (
             {

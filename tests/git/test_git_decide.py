@@ -116,7 +116,8 @@ def state_with_deploy(outcome: DeployOutcome, commit: str = SHA_B) -> State:
 
 EMPTY_COMMIT_HELD_REASON = (
     "bbbbbbb would remove every service of this source: no .mill file found in /; "
-    "to confirm, run: mill git sync app --allow-empty"
+    "push a commit that has the manifests. Or, to remove all those services, run: "
+    "mill git sync app --allow-empty"
 )
 EMPTY = Obstacle("empty", *EMPTY_COMMIT_HELD_REASON.split("; to confirm, run: "))
 
@@ -329,9 +330,9 @@ def test_deploy_of_other_source_is_not_inherited() -> None:
 
 
 def test_long_status_reason_is_truncated() -> None:
-    command = make_source_status_command(SYNCED_SOURCE, "failing", "x" * 5000)
+    command = make_source_status_command(SYNCED_SOURCE, "failing", "x" * 10**6)
     assert command is not None
-    assert len(command.reason) == 2000
+    assert len(command.reason) == 50_000
 
 
 def test_poll_backoff_doubles_up_to_five_minutes() -> None:

@@ -174,7 +174,6 @@ def test_only_the_poller_and_apply_decide_with_the_stored_applied_commit() -> No
 DEPLOY_SCANS = {
     "alarms/deploy_rules.py": "the last failed deploy of each service",
     "alarms/rollback_announcements.py": "the rollbacks to announce",
-    "alarms/stop_reminders.py": "the replicas in the last manifest of a manual service",
     "api/server/handlers/deploys/history.py": "the list of deploys",
     "api/server/handlers/deploys/plans.py": "the removal of a commit's preview",
     "api/server/handlers/metrics.py": "the number of deploys by outcome",

@@ -139,5 +139,5 @@ def test_failed_deploy_warns_only_of_the_migrations_that_it_reached():
         RELEASE, committed=False, outcome="rolled_back", tasks=tasks, migrations_run=("schema",)
     )
     assert list_migration_warnings([failed]) == [
-        "the migration schema ran for bbbbbbb and is not undone"
+        "the migration schema ran for bbbbbbb and is not undone, but may have changed nothing"
     ]

@@ -139,7 +139,7 @@ def test_volume_handover_needs_capacity_for_only_one_service() -> None:
     ("path", "line"),
     [
         ("", 'volume "db" { path = "/var/lib/db"; size = "5Gi" }'),
-        ("/var/lib/db/data", 'volume "db-db" { path = "/var/lib/db"; size = "5Gi" }'),
+        ("/var/lib/db/data", 'volume "db-data" { path = "/var/lib/db"; size = "5Gi" }'),
         ("/var/lib/db", ""),
         ("/var/lib", ""),
     ],

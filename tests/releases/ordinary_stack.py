@@ -14,7 +14,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
-from collections.abc import AsyncIterator, Callable, Iterator
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
@@ -23,9 +24,10 @@ import pytest
 
 from reconciler.executor.agent.container_runtime_interface import ContainerExit
 from reconciler.executor.agent.health_probes import ProbeTarget
+from reconciler.executor.agent.logfile import _format_timestamp
 from reconciler.executor.builds.builder import BUILD_IMAGE_RPC, BuildImageRequest, BuildProgress
 from reconciler.executor.leader.rehearsal.simulation_fakes import SimulatedContainer
-from reconciler.executor.rpc.messages import StartRequest
+from reconciler.executor.rpc.messages import LogRequest, StartRequest
 from reconciler.fsm.images import strip_cluster_registry_prefix
 from reconciler.git.local_build_context import LocalBuildContext
 from tests.releases.cluster import ADMIN_TOKEN, StoryCluster
@@ -123,6 +125,8 @@ class Stack:
         """By the workload's name in the manifest, or `build`, and the change."""
         self.faulty_versions: set[Changes] = set()
         """The versions of the containers that have started with a fault, and so keep it."""
+        self.logs: dict[tuple[str, str], list[str]] = {}
+        """The lines that a workload has logged if it runs a change."""
         self.builds: list[Changes] = []
         self.killed_tasks: list[str] = []
         self.transcript: list[str] = []
@@ -298,6 +302,20 @@ class _FaultyRuntime(OracleRuntime):
                 status = ContainerExit(int(fault.kind == "crash"), oom=False)
                 stack.cluster.loop.call_later(fault.after_s, container.mark_exited, status)
         return container
+
+    async def read_last_log_lines(self, alloc: str, lines: int) -> tuple[str, ...]:
+        placeholder = await super().read_last_log_lines(alloc, lines)
+        return tuple(self._list_log_lines(alloc)[-lines:]) or placeholder
+
+    async def read_logs(self, request: LogRequest) -> AsyncGenerator[bytes]:
+        at = _format_timestamp(int(time.time() * 1e6))
+        for line in self._list_log_lines(request.alloc)[-request.tail :]:
+            yield f"{at} stderr {line}\n".encode()
+
+    def _list_log_lines(self, alloc: str) -> list[str]:
+        changes = self.versions[alloc].tag.split(".") if alloc in self.versions else ()
+        workload = alloc.rpartition("-")[0]
+        return [line for change in changes for line in self._stack.logs.get((workload, change), ())]
 
     def is_serving(self, request: StartRequest) -> bool:
         return super().is_serving(request) and not self._get_active_fault(request)

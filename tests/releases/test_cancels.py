@@ -48,7 +48,7 @@ def test_advised_retry_deploys_a_good_release(tmp_path: Path, gates: str, has_ho
             stack.push("Commit the hotfix")
             approve_if_gated(stack)
             stack.settle()
-            assert f"retry with: {release}" in stack.run("mill git show prod").text
+            assert f"the same change again, run: {release}" in stack.run("mill git show prod").text
             assert stack.show()["obstacles"][0]["command"] == retry
         assert not stack.is_serving("web", "v2")
         result = stack.run(release, lambda: "y\n") if has_hotfix else stack.run(retry)

@@ -43,7 +43,8 @@ def test_alarms_name_the_failed_commit_whose_migration_ran(world: StoryWorld) ->
     world.cluster.wait(60)
     alarms = {row["kind"]: row for row in world.reader.get_json("/v1/alarms")["alarms"]}
     warning = f"the migration migrate-staging ran for {commit} and is not undone"
-    assert alarms["source"]["who"] == f"the previous version is still running; {warning}"
+    impact = f"the previous version is still running; {warning}, but may have changed nothing"
+    assert alarms["source"]["who"] == impact
     assert alarms["errors"]["last_change"]["summary"].startswith("Rename a column (failed, but")
     assert "roll it back" not in alarms["errors"]["hint"]
     assert warning in world.ada.read("mill git rollback staging --dry-run")

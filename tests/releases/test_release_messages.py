@@ -57,8 +57,8 @@ def test_plan_says_whether_a_commit_needs_a_retry_or_ends_the_hold(stack):
     stack.push("bug", "blog")
     stack.settle()
     assert "unless a user retries it" in read_warnings(stack)
-    assert "freed by a fix, or by: mill git release prod" in user.read("mill git show prod")
-    assert "to deploy this commit anyway, run: mill git release prod" in user.read(
+    assert "try it again with: mill git release prod" in user.read("mill git show prod")
+    assert "outside the commit, try it again with: mill git release prod" in user.read(
         "mill alarms --json"
     )
     assert "the change applies now" in user.read("mill git set prod --poll 3s")
@@ -80,9 +80,8 @@ def test_plan_says_whether_a_commit_needs_a_retry_or_ends_the_hold(stack):
     assert "the hold ends" not in approval
     user.read("mill git suspend prod")
     assert "prod is suspended; run:" in user.read("mill git set prod --var level=info")
-    assert (
-        "source prod is suspended (mill git resume prod)" in user.run(f"{RELEASE} --dry-run").stdout
-    )
+    refusal = user.run(f"{RELEASE} --dry-run").stdout
+    assert "prod is suspended; to deploy commits again, run: mill git resume prod" in refusal
     stack.git("revert", "--no-commit", "HEAD")
     stack.push("Revert the bug")
     assert "its deploy ends the hold" in read_warnings(stack)

@@ -126,7 +126,7 @@ def test_alarm_warns_if_a_revert_was_deployed_before_the_return(stack: Stack) ->
     assert stack.list_serving("db") == {frozenset({"v2"})}
     assert "either commit registry.test/db:v2 again, or" in read_alarms(stack)
     waited = stack.run(f"mill git wait prod --commit {stack.push('unrelated', 'blog')}")
-    assert "this version of db did not start" in waited.text
+    assert "this version of db failed when it returned" in waited.text
 
     set_database_tag(stack, "v2")
     assert stack.run(f"mill git wait prod --commit {stack.push('keep', 'blog')}").code == 0

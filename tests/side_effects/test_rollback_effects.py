@@ -175,7 +175,7 @@ def roll_forward(apps: AppWorld, *, git: bool = True) -> None:
 
 def assert_revert_is_refused(apps: AppWorld) -> None:
     allocs = apps.get_allocs()
-    assert "this version of wiki did not start" in apps.bump("1", code=1)
+    assert "this version of wiki failed when it returned" in apps.bump("1", code=1)
     assert '"repeat"' in apps.mill("git show prod --json")
     assert apps.get_allocs() == allocs
 

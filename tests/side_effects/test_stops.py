@@ -56,7 +56,7 @@ def test_stop_uses_the_longer_of_the_containers_and_the_live_timeout(
     output = deploy(world, 2, second)
     assert output.count("jobs: old instance stopped\n") == 2
     assert "stop_timeout" not in output
-    assert world.run("mill ps").count("exited with code 0 after 20.0s") == 2
+    assert world.run("mill ps").count("exited with code 0, 20.0s after its stop signal") == 2
     deploy(world, 3, "5s")
     assert "stop_timeout" not in deploy(world, 4, "30s")
 
@@ -102,21 +102,21 @@ def test_deploy_that_raises_the_timeout_applies_it_before_its_switch(
 ) -> None:
     deploy(world, 1, "5s", more)
     assert "killed" not in deploy(world, 2, "30s", more)
-    assert "exited with code 0 after 20.0s" in world.run("mill ps")
+    assert "exited with code 0, 20.0s after its stop signal" in world.run("mill ps")
 
 
 def test_restart_uses_a_timeout_that_was_raised_after_the_start(world: World) -> None:
     deploy(world, 1, "5s")
     deploy(world, 1, "30s")
     world.run("mill restart jobs")
-    assert world.run("mill ps").count("exited with code 0 after 20.0s") == 2
+    assert world.run("mill ps").count("exited with code 0, 20.0s after its stop signal") == 2
 
 
 @pytest.mark.parametrize(
     ("settings", "verdict"),
     [
-        ("replicas = 1", "exited with code 0 after 20.0s"),
-        ("singleton = true", "exited with code 0 after 20.0s"),
+        ("replicas = 1", "exited with code 0, 20.0s after its stop signal"),
+        ("singleton = true", "exited with code 0, 20.0s after its stop signal"),
         ('stop_timeout = "10s"', "killed after its `stop_timeout` of 10s"),
         ('port = 80; route "jobs.example.com" { }', "killed after its `stop_timeout` of 10s"),
     ],

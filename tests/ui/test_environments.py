@@ -145,9 +145,7 @@ async def test_reverted_deploy_is_shown_as_rolled_back_everywhere(sample: Sample
     deploy, revert = await deploy_and_revert(sample)
     client = await sign_in(sample.cluster)
     page = await read_text(client, f"/deploys/{deploy}")
-    assert (
-        f"Rolled back after the traffic switch. {REASON}. KeyError View rollback {revert}" in page
-    )
+    assert f"after the traffic switch. {REASON}. KeyErrorFull log View rollback {revert}" in page
     assert "Deployed in" not in page
     assert "Approverann" in page
     assert f"This undid {deploy}: {REASON}." in await read_text(client, f"/deploys/{revert}")

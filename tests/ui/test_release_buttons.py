@@ -87,7 +87,7 @@ def test_resume_at_a_rolled_back_head_warns():
     assert button.steps[0].startswith("Warning: ccccccc was rolled back")
 
 
-@pytest.mark.parametrize(("first", "command"), [("checks", "approve"), ("hold", "")])
+@pytest.mark.parametrize(("first", "command"), [("checks", "run: approve"), ("hold", "")])
 def test_paused_source_shows_only_the_command_that_ends_the_pause(first, command):
     source = replace(SOURCE, obstacles=(ObstacleRow(first, "waits", "free"), APPROVAL))
-    assert list_obstacle_notes(source) == [("waits", "free"), ("not approved", command)]
+    assert list_obstacle_notes(source) == [("waits", "run: free"), ("not approved", command)]

@@ -61,3 +61,6 @@ class RehearseService(Stream[RehearsalReport], frozen=True):
     replicas: Annotated[
         int | None, Query("New number of replicas, if `change` is `scale`", maximum=MAX_REPLICAS)
     ] = None
+    restore_access: Annotated[
+        bool, Query("Restore the earlier access rules too, if `change` is `rollback`")
+    ] = False

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Iterable
 
 import msgspec
 from msgspec.structs import replace
@@ -11,8 +12,9 @@ from reconciler.errors import Conflict
 from reconciler.executor.requests import DeployRequest
 from reconciler.fsm.apply_release_gates import find_gate_verdict_of_waiting_commit
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import DeployTrigger, Source
+from reconciler.fsm.state_records import DeployTrigger, FieldChange, Source
 from reconciler.git.reader.reader_messages import CommitManifests
+from reconciler.language.build_block import BUILT_IMAGE_REPOSITORY
 from reconciler.plan.plan_json import PlanView
 from reconciler.plan.releases.obstacles import GATE_KINDS
 from reconciler.plan.releases.sync_requests import SyncOptions, find_sync_options
@@ -63,16 +65,17 @@ def digest_consequences(plan: PlanView) -> str:
     """Return a digest of what a commit changes, which hotfixes it ends, and what holds it back.
 
     Placements and strategies are left out, because an unrelated deploy changes them. So are gates,
-    because an approval is meant to take effect once they open.
+    because an approval is meant to take effect once they open, and so is the digest of a built
+    image, which becomes known when an earlier stage has built it. Its tag identifies its files.
     """
     facts = (
         [
-            (item.name, item.action, item.changes)
+            (item.name, item.action, _omit_built_digests(item.changes))
             for item in plan.services
             if item.action != "unchanged"
         ],
         [
-            (item.name, item.action, item.changes, item.run)
+            (item.name, item.action, _omit_built_digests(item.changes), item.run)
             for item in plan.tasks
             if item.action != "unchanged"
         ],
@@ -88,6 +91,15 @@ def digest_consequences(plan: PlanView) -> str:
         ],
     )
     return hashlib.sha256(msgspec.json.encode(facts)).hexdigest()[:16]
+
+
+def _omit_built_digests(changes: Iterable[FieldChange]) -> list[FieldChange]:
+    return [
+        replace(change, new=change.new.partition("@")[0])
+        if change.field == "image" and change.new.startswith(BUILT_IMAGE_REPOSITORY)
+        else change
+        for change in changes
+    ]
 
 
 def check_consequences(plan: PlanView | None, expected: str, operation: str, source: str) -> None:

@@ -73,7 +73,7 @@ class HotfixDiscard(msgspec.Struct, frozen=True):
                 self._check_no_other_hotfix(hotfixes)
                 if expected not in ("", chosen.commit.sha):
                     reason = f"{chosen.commit.sha[:7]} would now run instead of {expected[:7]}"
-                    raise Conflict(reason, hint="run the command again")
+                    raise Conflict(reason, hint="review that commit, and discard again")
                 options = self._get_options(chosen.commit)
                 return chosen._replace(deploy=await sync.start_deploy(chosen.commit, options))
         except MillError as error:

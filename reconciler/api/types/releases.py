@@ -61,7 +61,8 @@ class CommitProgressResponse(ApiResponse, frozen=True, kw_only=True):
 class WatchResultRow(msgspec.Struct, frozen=True, kw_only=True):
     """The result of the watch that `deploy` began for `services`.
 
-    `reason` says why it failed or was interrupted.
+    `reason` says why it failed or was interrupted. In the record of a deploy, it also says what has
+    failed in a running watch.
     """
 
     result: WatchResult

@@ -250,7 +250,25 @@ def show_deploy_plan(
         with attach_manifest_excerpts_to_errors(texts):
             response, raw = send_call(settings, build_manifest_call(PlanDeploy, texts, options))
     review = format_release_review(response.review) if response.review else []
-    print_result(settings, raw, lambda: [*review, *format_plan(response)])
+    print_result(settings, raw, lambda: [*review, *_group_hotfix_lines(format_plan(response))])
+
+
+def _group_hotfix_lines(lines: list[str]) -> list[str]:
+    """Put a plan's lines about its hotfix under one heading, because most users will push instead.
+
+    How the hotfix would end is left to `mill deploy`.
+    """
+    own = [line for line in lines if re.match("  (warning: )?this hotfix ", line)]
+    if not own:
+        return lines
+    facts = [line for line in own if not line.startswith("  this hotfix ends ")]
+    *others, total = (line for line in lines if line not in own)
+    return [
+        *others,
+        "  with mill deploy instead of a push, this is a hotfix" + ":" * bool(facts),
+        *("  " + line.replace("this hotfix", "the change", 1) for line in facts),
+        total,
+    ]
 
 
 @click.command("rehearse", cls=MillCommand)

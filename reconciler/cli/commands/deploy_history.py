@@ -6,6 +6,7 @@ import click
 
 from reconciler.api.calls.deploys import CancelDeploy, ListDeploys, ShowDeploy
 from reconciler.api.calls.history import ListChanges, ShowSettingHistory
+from reconciler.api.deploy_progress_text import is_routine_notice
 from reconciler.cli.api_requests import send_call, send_call_and_print_result
 from reconciler.cli.commands.completion import complete_service_names
 from reconciler.cli.confirmation import can_ask
@@ -189,7 +190,9 @@ def _format_deploy_details(record: DeployRecord) -> list[str]:
     )
     output += [f"  reason    {sanitize_line(record.reason)}"] if record.reason else []
     output += [f"  impact    {sanitize_line(outage)}" for outage in list_outages(record)]
-    output += [f"  warning   {sanitize_line(warning)}" for warning in record.warnings or ()]
+    for text in record.warnings or ():
+        label = "note" if is_routine_notice(text) else "warning"
+        output.append(f"  {label:9} {sanitize_line(text)}")
     output += [f"  reverted by {record.reverted_by}"] if record.reverted_by else []
     if record.rolled_back_by and not record.reverted_by:
         output.append(f"  rolled back by {record.rolled_back_by}")

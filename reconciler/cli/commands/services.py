@@ -232,6 +232,8 @@ def _format_service_details(service: ServiceResponse, last: DeployRecord | None)
         + ("stopped" if service.is_stopped else health),
         f"  owner        {sanitize_line(format_workload_owner(service))}",
     ]
+    if service.stop_reason:
+        output.append(f"  stopped for  {sanitize_line(service.stop_reason)}")
     output += [f"  waiting      {sanitize_line(service.waiting)}"] if service.waiting else []
     output += [
         f"  address      {sanitize_line(format_route_address(route))}"

@@ -47,7 +47,7 @@ from reconciler.executor.agent.start_request_store import (
 )
 from reconciler.executor.agent.volume_pauses import VolumePauses
 from reconciler.executor.agent.wait_for_open_port import wait_for_open_port
-from reconciler.executor.rpc.messages import AgentReport, AllocReport, StartRequest
+from reconciler.executor.rpc.messages import TAIL_LINES, AgentReport, AllocReport, StartRequest
 from reconciler.fsm.state_records import FailureKind
 from reconciler.fsm.stop_verdict import EXIT_KILLED
 from reconciler.util.aligned_timers import (
@@ -308,6 +308,12 @@ class AllocSupervisor:
         actor = self._actors.get(alloc)
         return await actor.probe_now() if actor else None
 
+    async def read_tail(self, alloc: str, count: int) -> tuple[str, ...]:
+        """Return an allocation's last log lines, or none once it and its secrets are removed."""
+        actor = self._actors.get(alloc)
+        lines = await actor.read_tail(count) if actor else ()
+        return tuple(line[:MAX_TAIL_LINE_CHARS] for line in lines)
+
     def begin_shutdown(self) -> None:
         """Stop accepting requests and report all allocations as absent, so traffic moves elsewhere.
 
@@ -498,7 +504,7 @@ class AllocSupervisor:
 
 MAX_FULL_DISK_ATTEMPTS, FULL_DISK_RETRY_DELAY_S = 8, 0.25
 """The program that filled the disk may take the freed space, until the node has paused it."""
-TAIL_LINES = 20
+MAX_TAIL_LINE_CHARS = 1_000
 """The number of log lines that a failed deploy shows."""
 TAIL_REPORT_INTERVAL_MS = 1_000
 """The minimum interval between reports of an unhealthy container's output. The cause is often
@@ -859,7 +865,7 @@ class AllocRunner(msgspec.Struct):
         start elsewhere.
         """
         log.warning("singleton_gives_way", alloc=self.alloc)
-        tail = await self._read_tail()
+        tail = await self.read_tail()
         await self._remove_container(min(LEASE_EXPIRY_GRACE_S, request.stop_timeout_ms / 1000))
         self.running_incarnation, self.ended_incarnation = -1, request.restarts
         self._publish_report(
@@ -887,7 +893,7 @@ class AllocRunner(msgspec.Struct):
                 restarts=request.restarts,
                 exit_code=exit_status.code,
                 oom=exit_status.oom,
-                tail=await self._read_tail(),
+                tail=await self.read_tail(),
                 # The timer of an agent that was frozen fires before it learns of an earlier exit.
                 timed_out=self.timed_out
                 and _has_exited_after_timeout(request, exit_status) is not False,
@@ -896,12 +902,12 @@ class AllocRunner(msgspec.Struct):
             )
         )
 
-    async def _read_tail(self) -> tuple[str, ...]:
+    async def read_tail(self, count: int = TAIL_LINES) -> tuple[str, ...]:
         """Return the last log lines, or none on an error, because reporting the exit
         matters more.
         """
         try:
-            return await self.runtime.read_last_log_lines(self.alloc, TAIL_LINES)
+            return await self.runtime.read_last_log_lines(self.alloc, count)
         except Exception:
             log.exception("tail_failed", alloc=self.alloc)
             return ()
@@ -956,7 +962,7 @@ class AllocRunner(msgspec.Struct):
             elif (
                 not tracker.healthy
                 and since_ms - reported_ms >= TAIL_REPORT_INTERVAL_MS
-                and self.reported_tail != await self._read_tail()
+                and self.reported_tail != await self.read_tail()
             ):
                 reported_ms = since_ms
                 await self._report_health(request, tracker, result, since_ms, late)
@@ -1014,7 +1020,7 @@ class AllocRunner(msgspec.Struct):
         late: LateProbeTracker,
     ) -> None:
         is_healthy = tracker.healthy is True
-        tail = self.reported_tail = () if is_healthy else await self._read_tail()
+        tail = self.reported_tail = () if is_healthy else await self.read_tail()
         report = AllocReport(
             alloc=self.alloc,
             phase="running",

@@ -41,6 +41,8 @@ from reconciler.executor.rpc.messages import (
     SessionHello,
     StartPermit,
     StartPermitQuery,
+    TailReport,
+    TailRequest,
     decode_report,
     encode,
 )
@@ -132,6 +134,8 @@ class AgentConnection(msgspec.Struct):
     """The runs that were refused a permit to start."""
     probes: dict[str, bool | None] = msgspec.field(default_factory=dict)
     """The result of the last ProbeRequest for each allocation."""
+    tails: dict[TailRequest, tuple[str, ...] | None] = msgspec.field(default_factory=dict)
+    """The requests for log lines that a caller waits for, each with its lines once they arrive."""
     pulls: dict[tuple[str, str], PullReport] = msgspec.field(default_factory=dict)
     """The progress of the pulls that have not ended, by image and digest."""
     images: set[tuple[str, str]] = msgspec.field(default_factory=set)
@@ -279,6 +283,10 @@ class AgentConnection(msgspec.Struct):
             case ProbeReport():
                 subject = report.alloc
                 self.probes[report.alloc] = report.passed
+            case TailReport():
+                subject = report.request.alloc
+                if report.request in self.tails:
+                    self.tails[report.request] = report.lines
             case StartPermitQuery():
                 subject = report.alloc
                 self.awaiting_permit.add(report.alloc)

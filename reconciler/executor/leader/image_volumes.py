@@ -56,6 +56,7 @@ def review_pulled_images(
     reason = describe_changes(changes)
     is_commit = deploy.origin.kind == "git"
     if not is_commit:  # it fails, because a client prints no reason for a cancelled deploy
-        reason += f". To deploy it anyway, add {format_allow_unsafe(names)}"
+        options = format_allow_unsafe(names)
+        reason += f". Or, to deploy it as it is, and accept that loss, add {options}"
     # An external cause keeps the commit out of quarantine, so that its source only holds it.
     return DeployFailure(reason=reason, cancelled=is_commit, has_external_cause=True, unsafe=names)

@@ -51,7 +51,8 @@ from reconciler.plan.releases.obstacles import (
 from reconciler.plan.releases.sync_requests import SyncOptions
 from reconciler.plan.stored_reasons import announces_retry, is_cancelled_by_user
 
-MAX_REASON_CHARS = 2_000
+MAX_REASON_CHARS = 50_000
+"""It leaves room for a refusal that advises on over a hundred directories."""
 MAX_STORED_OBSTACLES = 10
 _DERIVED_KINDS = ("suspended", "hold", "failed", "cancelled", *GATE_KINDS)
 """The state already shows these obstacles, so they are not stored."""

@@ -182,16 +182,18 @@ def list_missing_backups(state: State, deploy: Deploy) -> list[str]:
 
 def describe_upgrade(
     state: State, spec: ServiceSpec, digest: str, planned: Sequence[Workload] = ()
-) -> str:
-    """Return the line of a plan that announces an upgrade and its backups."""
+) -> tuple[str, bool]:
+    """Return the line of a plan that announces an upgrade, and whether it has a backup."""
     verb = "is" if digest else "may be"
     subject = f"this {verb} an upgrade of {spec.name}, whose new image may migrate its data"
     names = list_volumes_to_back_up(state, spec, planned)
     if not names:
-        return f"{subject}; no volume is backed up first"
+        return f"{subject}; no volume is backed up first", False
     if state.store is None:
-        return f"{subject}; nothing is backed up first, because the cluster has no backup store"
-    return f"{subject}; the deploy first backs up {', '.join(f'volume {name}' for name in names)}"
+        cause = "the cluster has no backup store"
+        return f"{subject}; nothing is backed up first, because {cause}", False
+    volumes = ", ".join(f"volume {name}" for name in names)
+    return f"{subject}; the deploy first backs up {volumes}", True
 
 
 # -- the stack, and the digests that it keeps ------------------------------------------------------

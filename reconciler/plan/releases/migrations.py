@@ -13,14 +13,12 @@ from reconciler.plan.releases.roll_forwards import describe_exceptions_to_rollba
 from reconciler.plan.stored_reasons import has_recorded_migration
 
 MAX_LISTED_DEPLOYS = 5
+_CAVEAT = "but may have changed nothing"
+"""A migration runs with every new image, and mill cannot see whether it had work to do."""
 
 
-def describe_migration(task: str, deploys: list[Deploy]) -> str:
-    """Return the warning about a task that deploys have run.
-
-    Do not reword it: before 0.14.0, this sentence was the only record of a failed deploy's run.
-    """
-    return f"the migration {task} ran for {_name_deploys(deploys)} and is not undone"
+def describe_migration(task: str, deploys: list[Deploy], caveat: str = _CAVEAT) -> str:
+    return f"the migration {task} ran for {_name_deploys(deploys)} and is not undone, {caveat}"
 
 
 def describe_worker_run(worker: str, deploys: list[Deploy]) -> str:
@@ -45,13 +43,13 @@ def list_migrations_run_by(deploy: Deploy) -> list[str]:
     return [task for task in planned if has_recorded_migration(deploy, task)]
 
 
-def list_migration_warnings(undone: Iterable[Deploy]) -> list[str]:
+def list_migration_warnings(undone: Iterable[Deploy], caveat: str = _CAVEAT) -> list[str]:
     """Return a warning for each task that these deploys ran."""
     deploys_by_task: dict[str, list[Deploy]] = {}
     for deploy in undone:
         for task in list_migrations_run_by(deploy):
             deploys_by_task.setdefault(task, []).append(deploy)
-    return [describe_migration(task, deploys) for task, deploys in sorted(deploys_by_task.items())]
+    return [describe_migration(*item, caveat) for item in sorted(deploys_by_task.items())]
 
 
 def list_unreleased_migration_deploys(state: State, source: str) -> list[Deploy]:

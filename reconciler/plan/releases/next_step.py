@@ -137,7 +137,15 @@ def advise_after_rollback(state: State, source: str, rollback: Deploy | None) ->
             return f"{_ONLY_REBUILD_UNDONE}; push a fix"
         if _undoes_only_hotfixes(state, item):
             return "no commit needs a revert, because only a hotfix was undone; push a fix"
-    return "revert the commit, or push a fix"
+    return _advise_revert_or_fix(state, source, "push a fix")
+
+
+def _advise_revert_or_fix(state: State, source: str, fix: str) -> str:
+    """Advise both ways, and say if a revert would end a protection that the rollback has kept."""
+    owned = (name for name, service in state.services.items() if service.owner == source)
+    if any(item and item.restored_spec_hash for item in map(state.live_revision, owned)):
+        return f"{fix}. Or revert the commit, which undoes its access rules too, such as a password"
+    return f"revert the commit, or {fix}"
 
 
 def would_resume_deploy_rolled_back_head(state: State, source: Source) -> bool:
@@ -284,7 +292,7 @@ def find_next_step_for_source(state: State, source: Source) -> NextStep | None:
         )
     return NextStep(
         situation,
-        f"revert the commit, or push a fix and {end_later}",
+        _advise_revert_or_fix(state, name, f"push a fix and {end_later}"),
         f"mill git show {name}",
     )
 
@@ -333,7 +341,7 @@ def find_next_step_for_service(state: State, service: Service) -> NextStep | Non
     if difference.kind == "scale" and state.live_spec(name) == state.specs.get(
         service.source_spec_hash
     ):
-        return None  # it was scaled back to the manifest's count
+        return None  # before 0.23.0, scaling back to the manifest's count left it diverged
     situation = f"{name} has drifted from source {service.owner}"
     show = f"mill git show {service.owner}"
     if difference.kind == "commit":
@@ -342,6 +350,14 @@ def find_next_step_for_service(state: State, service: Service) -> NextStep | Non
     if difference.kind == "rollback":
         advice = advise_after_rollback(state, service.owner, difference.deploy)
         return NextStep(situation, f"it was rolled back: {advice}", show)
+    declared = state.specs.get(service.source_spec_hash)
+    live = state.live_spec(name)
+    if service.stop_reason and declared and live and not live.replicas:
+        return NextStep(
+            f"{name} is stopped: {service.stop_reason}",
+            "start it again once that reason has ended, or commit `replicas = 0`",
+            f"mill scale {name}={declared.replicas}",
+        )
     if source and not _can_discard(state, source, name):
         return NextStep(situation, "commit the change", show)
     return NextStep(situation, "commit the change or discard it", f"mill hotfix discard {name}")
@@ -354,7 +370,7 @@ def _advise_after_roll_forward(state: State, source: Source, name: str) -> str:
             is_reverted = source.head == source.applied
             forward = f"commit {kept.live.image} again" if is_reverted else "keep that image"
             ways_out = kept.describe_ways_out(state, forward)
-            return f"its previous version did not start, so mill refuses that version; {ways_out}"
+            return f"mill refuses its previous version, which failed when it returned; {ways_out}"
     return ""
 
 

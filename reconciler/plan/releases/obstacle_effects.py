@@ -49,14 +49,12 @@ class HotfixWouldBeUndoneError(CommitBlockedError):
 class ObstacleEffect(NamedTuple):
     """What a commit's first obstacle does to its source.
 
-    `retry` says when the source tries again by itself. `prefix` follows the commit in the status,
-    and `advice` precedes the obstacle's command.
+    `retry` says when the source tries again by itself. `prefix` follows the commit in the status.
     """
 
     status: SourceStatus
     retry: Literal["never", "poll", "backoff"]
     prefix: str = ""
-    advice: str = ""
     error: type[CommitBlockedError] = CommitBlockedError
 
 
@@ -65,14 +63,12 @@ _REFUSED = "is not deployed"
 EFFECTS: dict[ObstacleKind, ObstacleEffect] = {
     "suspended": ObstacleEffect("suspended", "poll"),
     "hold": ObstacleEffect("held", "backoff"),
-    "empty": ObstacleEffect("held", "never", "", "to confirm, run"),
-    "removal": ObstacleEffect("held", "never", _REFUSED, "to confirm, run", HotfixWouldBeLostError),
+    "empty": ObstacleEffect("held", "never"),
+    "removal": ObstacleEffect("held", "never", _REFUSED, HotfixWouldBeLostError),
     "failed": ObstacleEffect("failing", "never"),
     "cancelled": ObstacleEffect("failing", "never"),
-    "repeat": ObstacleEffect(
-        "failing", "never", _REFUSED, "commit a fix, or retry with", VersionAlreadyRolledBackError
-    ),
-    "hotfix": ObstacleEffect("held", "never", _REFUSED, "", HotfixWouldBeUndoneError),
+    "repeat": ObstacleEffect("failing", "never", _REFUSED, VersionAlreadyRolledBackError),
+    "hotfix": ObstacleEffect("held", "never", _REFUSED, HotfixWouldBeUndoneError),
     "checks": _GATED,
     "after": _GATED,
     "window": _GATED,
@@ -83,6 +79,29 @@ EFFECTS: dict[ObstacleKind, ObstacleEffect] = {
     "outage": ObstacleEffect("waiting", "backoff"),
 }
 
+_SKIP_GATES = "to deploy it now, and skip every gate, run"
+_CHOICES = {
+    "suspended": ("", "to deploy commits again, run"),
+    "hold": ("", "to end the hold, and deploy the head of the branch as it is, run"),
+    "empty": ("push a commit that has the manifests", "to remove all those services, run"),
+    "removal": ("push a commit that keeps {names}", "to remove {names} with those changes, run"),
+    "unsafe": (
+        "push that change",
+        "to deploy the commit as it is, and leave {names} without that data, run",
+    ),
+    "failed": ("push a fix", "if the cause was outside the commit, try it again with"),
+    "cancelled": ("push another commit", "to deploy the cancelled commit after all, run"),
+    "repeat": ("push a fix", "to try the same change again, run"),
+    "hotfix": ("", "to resolve it, and lose whatever the commit lacks of it, run"),
+    "checks": ("wait for the checks, or push a fix", _SKIP_GATES),
+    "after": ("wait for that stage, or push a fix", _SKIP_GATES),
+    "window": ("wait for the window", _SKIP_GATES),
+    "approval": ("", "to approve it, run"),
+}
+"""The `fix` and the `effect` of each kind of ObstacleRow that has a command."""
+_CONFIRMED_KINDS = ("empty", "removal", "repeat")
+"""The status of a source and the error of a sync state the choices of these obstacles."""
+
 
 def is_only_delayed(obstacles: Sequence[Obstacle]) -> bool:
     """Return True if a commit's deploy has neither started nor been refused."""
@@ -91,8 +110,8 @@ def is_only_delayed(obstacles: Sequence[Obstacle]) -> bool:
 
 
 def _format_advice(obstacle: Obstacle) -> str:
-    advice = EFFECTS[obstacle.kind].advice
-    return advice and f"{advice}: {obstacle.command}"
+    is_confirmed = obstacle.kind in _CONFIRMED_KINDS
+    return _build_obstacle_row(obstacle).describe_choices() if is_confirmed else ""
 
 
 def describe_obstacles(obstacles: Sequence[Obstacle]) -> str:
@@ -108,15 +127,21 @@ def describe_obstacles(obstacles: Sequence[Obstacle]) -> str:
 
 
 def build_obstacle_rows(obstacles: Sequence[Obstacle]) -> tuple[ObstacleRow, ...]:
-    return tuple(
-        ObstacleRow(
-            "unsafe" if o.is_unsafe else o.kind,
-            format_stored_reason_for_display(o.text),
-            o.command,
-            o.workloads,
-            o.deploy,
-        )
-        for o in obstacles
+    return tuple(map(_build_obstacle_row, obstacles))
+
+
+def _build_obstacle_row(obstacle: Obstacle) -> ObstacleRow:
+    kind = "unsafe" if obstacle.is_unsafe else obstacle.kind
+    fix, effect = _CHOICES.get(kind, ("", "")) if obstacle.command else ("", "")
+    names = ", ".join(obstacle.workloads)
+    return ObstacleRow(
+        kind,
+        format_stored_reason_for_display(obstacle.text),
+        obstacle.command,
+        obstacle.workloads,
+        obstacle.deploy,
+        fix.format(names=names),
+        effect.format(names=names),
     )
 
 

@@ -18,6 +18,7 @@ from reconciler.fsm.state_records import (
     ServiceChange,
     Source,
 )
+from reconciler.language.spec import ServiceSpec
 from reconciler.plan.releases.history import Release, find_release_history, has_taken_effect
 from reconciler.plan.releases.hotfixes import find_running_hotfix, list_hotfixed_workloads
 from reconciler.plan.releases.version_differences import compare_versions
@@ -50,7 +51,9 @@ class Difference(msgspec.Struct, frozen=True):
     @property
     def description(self) -> str:
         """A phrase such as `scaled by ada`."""
-        return _WORDS[self.kind] + (f" by {self.by}" if self.by else "")
+        reason = self.deploy.origin.subject if self.deploy and self.kind == "scale" else ""
+        phrase = _WORDS[self.kind] + (f" by {self.by}" if self.by else "")
+        return f"{phrase}: {reason}" if reason else phrase
 
 
 def find_commit_of_revision(
@@ -292,3 +295,14 @@ def list_workloads_of_same_hotfix(state: State, source: str, name: str) -> list[
     ids = (*own.earlier, own.deploy.id) if own else ()
     others = list_hotfixed_workloads(state, source)
     return sorted({name, *(other.workload for other in others if other.deploy.id in ids)})
+
+
+def find_declared_spec(state: State, service: Service) -> ServiceSpec | None:
+    """Return the spec in a service's manifest, or None if it is no longer recorded."""
+    if service.owner in state.sources:
+        return state.specs.get(service.source_spec_hash)
+    for deploy in sorted(state.deploys.values(), key=deploy_order, reverse=True):
+        is_manifest = deploy.origin.kind == "manual" and deploy.committed and not deploy.reverted_by
+        if is_manifest and (change := deploy.find_service_change(service.name)):
+            return state.specs.get(change.spec_hash)
+    return None

@@ -178,4 +178,7 @@ def with_recordable_standby[Spec: Workload](spec: Spec, state: State) -> Spec:
 
 
 def advise_skipping_watch(service: str) -> str:
-    return f"to deploy this version anyway, set `watch = false` in {service}"
+    return (
+        f"fix that, or else set `watch = false` in {service}, which deploys the error too, and "
+        "ends its automatic rollbacks"
+    )

@@ -139,9 +139,13 @@ function applyFilter() {
 document.addEventListener("input", event => {
   if (event.target.dataset.filter) applyFilter();
   if ("line" in event.target.dataset) event.target.form.querySelector("code span").textContent = event.target.value;
+  if (event.target.dataset.option) { // the shell needs its quotes
+    const reason = event.target.value.trim().replaceAll("'", "'\\''");
+    event.target.form.querySelector("code i").textContent = reason && ` ${event.target.dataset.option} '${reason}'`;
+  }
   if (event.target.dataset.flag) {
     const flag = ` ${event.target.dataset.flag}`;
-    const command = event.target.form.querySelector(".submit-row code");
+    const command = event.target.form.querySelector(".submit-row code").firstChild;
     command.textContent = command.textContent.replace(flag, "") + (event.target.checked ? flag : "");
   }
 });

@@ -50,6 +50,7 @@ from reconciler.plan.backups.unprotected_volumes import (
 )
 from reconciler.plan.maintenance import format_maintenance_warning, list_maintenance_modes
 from reconciler.plan.placement_constraints import misplaced_service_warnings
+from reconciler.plan.recent_events import describe_failures_in_watch
 from reconciler.plan.releases.watch_scope import list_watched_services
 from reconciler.plan.replica_spread import unspread_service_warnings
 from reconciler.util.containment import list_contained, map_contained
@@ -118,6 +119,7 @@ def _build_status(
     left empty.
     """
     other_warnings = (
+        *list_contained("section", "watches", lambda: _list_failures_in_watches(state)),
         *list_contained("section", "placement", lambda: misplaced_service_warnings(state)),
         *list_contained("section", "store", lambda: same_disk_backup_warnings(state)),
     )
@@ -237,6 +239,12 @@ async def handle_readiness_check(
         )
     backend = ctx.server_dependencies
     return ReadinessResponse("ready", backend.node, leader, backend.is_ingress_ready())
+
+
+def _list_failures_in_watches(state: State) -> list[str]:
+    deploys = state.deploys_in_post_deploy_watch()
+    watched = (deploy for deploy in deploys if deploy.origin.source not in state.preview_sources)
+    return [text for deploy in watched for text in describe_failures_in_watch(state, deploy)]
 
 
 CALLS = bind(

@@ -103,6 +103,8 @@ from reconciler.git.tag_selection import (
 from reconciler.plan.access.log_access import LogAccess
 from reconciler.plan.releases.commit_deploys import find_last_git_deploy
 from reconciler.plan.releases.next_step import describe_hold_with_advice
+from reconciler.plan.releases.obstacle_effects import build_obstacle_rows
+from reconciler.plan.releases.obstacles import list_source_obstacles
 from reconciler.plan.releases.release_advice import advise_release, advise_release_after_push
 from reconciler.plan.releases.running_deploys import describe_wait
 from reconciler.plan.releases.status import find_live_commit
@@ -479,6 +481,7 @@ BLOCKED_COMMIT_TIMEOUT_S = 20.0
 """
 PROGRESS_MESSAGE_DELAY_S = 1.0
 MAX_REASON_CHARS = 500
+"""git shows a ref's status on one line. A longer reason is printed before that line."""
 COPY_REPLACED_REASON = "this node's copy of the repository was damaged, and has been replaced"
 
 
@@ -550,7 +553,15 @@ class GitPushSession(msgspec.Struct, frozen=True):
         except Exception:
             log.exception("push_failed", repository=self.repository.name)
             reason = "internal server error; search this node's log for push_failed"
-        return dict.fromkeys((move.ref for move in moves), sanitize_line(reason)[:MAX_REASON_CHARS])
+        return dict.fromkeys((move.ref for move in moves), self._make_status(reason))
+
+    def _make_status(self, reason: str, advice: str = "") -> str:
+        """Return the status of a refused ref. Print its reason first, if that does not fit."""
+        lines = [sanitize_line(line) for line in reason.split("\n")]
+        if len(lines) > 1 or len(reason) > MAX_REASON_CHARS:
+            self.hook.send_message(*(f"  {line}" for line in lines))
+            lines = ["see the reason above"]
+        return "; ".join(filter(None, (*lines, advice)))
 
     async def _follow_deploys(self, moves: Sequence[RefUpdate], index: int) -> dict[str, str]:
         """Follow the deploys of the updated branches, and return the reason for each
@@ -770,8 +781,9 @@ class GitPushSession(msgspec.Struct, frozen=True):
                     advice = (
                         f"the push was stored; to deploy it, run: mill git resume {source.name}"
                     )
-                text = advise_release(current, f"{reason}; {advice}")
-                return sanitize_line(text)[:MAX_REASON_CHARS]
+                return self._make_status(
+                    advise_release(current, reason), advise_release(current, advice)
+                )
         return ""
 
     async def _read_commit_time_ms(self, commit: str, now_ms: int) -> int:
@@ -857,7 +869,7 @@ class GitPushSession(msgspec.Struct, frozen=True):
                         self.hook.send_message(f"  {name} is gated: {gates}")
                     return "" if verdict else f"{name} is held after a {source.hold.cause}"
                 if source.status in ("failing", "held"):
-                    return source.reason.splitlines()[0]
+                    return _describe_refusal(state, source)
                 if source.status == "synced":
                     self.hook.send_message(
                         f"  {name}: {sanitize_line(source.reason) or 'no changes'}"
@@ -922,6 +934,16 @@ class GitPushSession(msgspec.Struct, frozen=True):
                     build_listen_port_rows(ledger.state, self.backend.ports),
                 )
             )
+
+
+def _describe_refusal(state: State, source: Source) -> str:
+    """Return why a source's head is not deployed, with each choice on a line of its own."""
+    for obstacle in build_obstacle_rows(list_source_obstacles(state, source)):
+        choices = obstacle.describe_choices()
+        if obstacle.fix and source.reason.endswith(f"; {choices}"):
+            reason = source.reason.removesuffix(f"; {choices}")
+            return f"{reason}\n- {obstacle.fix}\n- or, {obstacle.effect}: {obstacle.command}"
+    return source.reason
 
 
 def _newest_deploy(state: State, source: str, commit: str, index: int) -> Deploy | None:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import aclosing, suppress
 
 from reconciler.alarms.alarm import Alarm
+from reconciler.alarms.user_impact import find_failed_deploy
 from reconciler.api.server.endpoint_definitions import RequestContext
 from reconciler.api.server.views.secret_masks import build_secret_mask
 from reconciler.api.types.alarms import AlarmLogLine
@@ -17,6 +18,7 @@ from reconciler.executor.leader.alloc_status import is_error_line
 from reconciler.fsm.state import AllocOrRun, State
 from reconciler.fsm.state_records import TaskRun
 from reconciler.plan.access.log_access import LogAccess
+from reconciler.util.clock import format_rfc3339
 from reconciler.util.containment import contain
 from reconciler.util.terminal_styles import strip_styles
 
@@ -52,13 +54,30 @@ async def read_alarm_log_lines(
             for alarm in [alarm for alarm in alarms if alarm.log_source][:MAX_ALARMS]:
                 for container in _list_containers(state, access, alarm.log_source)[:MAX_REPLICAS]:
                     group.create_task(read(alarm, container))
-    evidence = {}
+    evidence = dict(_iter_recorded_lines(state, access, alarms))
     for alarm_id, rows in lines.items():
         if row := _choose_line(rows):
             # The log itself keeps short secrets, but an alarm is a message.
             line = build_secret_mask(ctx, containers[row.alloc])(row.line)[:MAX_LINE_CHARS]
             evidence[alarm_id] = AlarmLogLine(alloc=row.alloc, at=row.ts, line=line.strip())
     return evidence
+
+
+def _iter_recorded_lines(
+    state: State, access: LogAccess, alarms: Sequence[Alarm]
+) -> Iterator[tuple[str, AlarmLogLine]]:
+    """Yield the id and the line of each alarm about a failed deploy, whose record has its log."""
+    for alarm in alarms:
+        deploy = find_failed_deploy(state, alarm)
+        failure = deploy.failure if deploy else None
+        if deploy and failure and access.can_read_in_deploy(failure.service, deploy):
+            name = failure.alloc or failure.service
+            rollback = state.deploys.get(deploy.reverted_by, deploy)
+            at = format_rfc3339(rollback.ended_ms or rollback.started_ms)
+            lines = filter(None, (strip_styles(line).rstrip() for line in failure.logs))
+            if row := _choose_line([LogRow(at, name, "", line) for line in lines]):
+                line = row.line[:MAX_LINE_CHARS].strip()
+                yield alarm.id, AlarmLogLine(alloc=name, at=at, line=line)
 
 
 def _list_containers(state: State, access: LogAccess, name: str) -> list[AllocOrRun]:

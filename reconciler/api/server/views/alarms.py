@@ -84,6 +84,7 @@ def build_alarm_rows(active_alarms: tuple[Alarm, ...], ctx: RequestContext) -> t
             who=active.impact,
             hint=active.hint,
             line=active.command,
+            stopped_dependencies=active.stopped_dependencies or UNSET,
             also=active.status_lines[1:]
             if active.status_lines[:1] == (active.summary,) and active.status_lines[1:]
             else UNSET,

@@ -16,6 +16,7 @@ from reconciler.fsm.display_messages import format_stored_reason_for_display
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy, DeployTrigger
 from reconciler.plan.access.log_access import LogAccess
+from reconciler.plan.recent_events import describe_failures_in_watch
 from reconciler.plan.releases.change_history import list_unaffected_workloads
 from reconciler.plan.releases.watch_scope import list_covered_changes
 from reconciler.plan.releases.watch_tracker import CommitWatch
@@ -31,6 +32,7 @@ def build_deploy_record(
     unbuilt = _unbuilt_workloads(deploy)
     failed_service = deploy.failure.service if deploy.failure else ""
     down = _list_stopped_services(deploy)
+    logged = deploy.failure or (deploy.pending_revert and deploy.pending_revert.failure)
     return DeployRecord(
         id=deploy.id,
         outcome=deploy.outcome,
@@ -48,15 +50,13 @@ def build_deploy_record(
         origin=deploy_trigger_to_response(deploy.origin),
         reverted_by=deploy.reverted_by,
         reverts=deploy.reverts,
-        logs=deploy.failure.logs
-        if deploy.failure and access.can_read_in_deploy(failed_service, deploy)
-        else (),
+        logs=logged.logs if logged and access.can_read_in_deploy(logged.service, deploy) else (),
         building=unbuilt if unbuilt and deploy.outcome == "running" else UNSET,
         build_wait=build_wait or UNSET,
         failed_for=failed_service or UNSET,
         build_failed=failed_service in unbuilt or UNSET,
         watched_requests=UNSET if deploy.watched_requests is None else deploy.watched_requests,
-        watch=build_watch_result_row(_get_own_watch(state, deploy)),
+        watch=_build_own_watch_row(state, deploy),
         scaled_to=len(deploy.changes[0].slots)
         if deploy.origin.kind == "scale" and deploy.changes and deploy.changes[0].action == "update"
         else UNSET,
@@ -70,6 +70,7 @@ def build_deploy_record(
             if not deploy.is_finished and not _has_healthy_replica(state, name)
         )
         or UNSET,
+        cause=_name_cause(state, deploy, unbuilt) or UNSET,
         cancelled_by=(deploy.failure and deploy.failure.cancelled_by) or UNSET,
         resolutions=tuple(
             HotfixResolutionRow(r.source, r.commit, responses.format_rfc3339(r.at_ms), r.by)
@@ -86,6 +87,27 @@ def build_deploy_record(
     )
 
 
+def _name_cause(state: State, deploy: Deploy, unbuilt: tuple[str, ...]) -> str:
+    """Say in a few words what has failed, or return "" if no container or build is at fault."""
+    failure = deploy.failure
+    if failure is None or deploy.committed or not (name := failure.service):
+        return ""
+    if name in unbuilt:
+        return f"{name} could not be built"
+    if deploy.find_task_change(name):
+        return f"{name} failed"
+    if failure.is_route_failure:
+        return f"{name} started, but its page failed"
+    if not failure.alloc:
+        return ""
+    alloc = state.allocations.get(failure.alloc)
+    if failure.has_external_cause or not deploy.pulls_done:
+        return f"{name} could not start"
+    if name in deploy.healthy or (alloc and alloc.healthy_ms):
+        return f"{name} failed after it had become healthy"
+    return f"{name} never became healthy" if alloc else f"{name} failed"
+
+
 def _list_stopped_services(deploy: Deploy) -> tuple[str, ...]:
     """Return the services that lost all their old containers before a new one had started."""
     vacated = dict(deploy.vacated)
@@ -100,9 +122,19 @@ def _has_healthy_replica(state: State, service: str) -> bool:
     return any(map(is_healthy_and_released, state.active_allocs_of_service(service)))
 
 
-def _get_own_watch(state: State, deploy: Deploy) -> CommitWatch | None:
+def _build_own_watch_row(state: State, deploy: Deploy) -> WatchResultRow | UnsetType:
+    """Return a deploy's watch. While that runs, its reason says what has failed so far."""
+    if not deploy.watch_result:
+        return UNSET
     services = tuple(c.service for c in list_covered_changes(state, deploy))
-    return CommitWatch(deploy.watch_result, deploy, services) if deploy.watch_result else None
+    reason = CommitWatch(deploy.watch_result, deploy, services).reason
+    if deploy.watch_result == "running":
+        reason = "; ".join(describe_failures_in_watch(state, deploy))
+        if deploy.pending_revert:
+            reason = f"{deploy.pending_revert.failure.reason}; mill is preparing the rollback"
+    return WatchResultRow(
+        result=deploy.watch_result, reason=reason, deploy=deploy.id, services=services
+    )
 
 
 def build_watch_result_row(watch: CommitWatch | None) -> WatchResultRow | UnsetType:

@@ -76,6 +76,7 @@ def build_service_row(
         subject=origin.subject if origin else UNSET,
         release=release.id if release else UNSET,
         maintenance=build_maintenance_row(service.maintenance) if service.maintenance else UNSET,
+        stop_reason=(service.stop_reason if spec and not spec.replicas else "") or UNSET,
         allocations=tuple(
             build_allocation_row(state, alloc, unhealthy_reasons.get(alloc.id, ""))
             for alloc in allocations

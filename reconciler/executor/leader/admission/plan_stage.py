@@ -63,11 +63,12 @@ def plan(
         planned = add_rollback_warnings(state, planned, intent.undone)
     planned = announce_changed_digests(deploy, planned)
     specs = intent.specs
-    upgrades = (
+    upgrades = dict(
         describe_upgrade(state, diff.spec, diff.digest, specs)
         for diff in changed
         if diff.spec and needs_backup(state, intent.origin, diff.spec, diff.digest, specs)
     )
+    intent = intent.with_routine_warnings(filter(upgrades.get, upgrades))
     planned = replace(planned, warnings=(*upgrades, *planned.warnings))
     names = [*(diff.service for diff in planned.diffs), *(diff.task for diff in planned.task_diffs)]
     groups = group_warnings(planned.warnings, {*names, *state.services, *state.tasks})

@@ -64,6 +64,7 @@ from reconciler.plan.declared_secrets import keep_rolled_back_secrets_out
 from reconciler.plan.deploy_plan import dependents_of_removed_services
 from reconciler.plan.diff import MANUAL_OWNER, DesiredService, latest_secret_versions
 from reconciler.plan.preview_names import NameClaim, find_previews_in_the_way
+from reconciler.plan.releases.running import find_declared_spec
 
 MAX_DEPENDENCIES_IN_ERROR = 5
 """The maximum number of blocking dependencies listed in an error."""
@@ -227,6 +228,9 @@ def _read_scale(request: ScaleRequest, state: State) -> DeployIntent:
             hint="remove `hostname` from the manifest, so that each replica gets its own",
         )
     desired = DesiredService(replace(spec, replicas=replicas), live.digest)
+    declared = find_declared_spec(state, service)
+    if declared and declared.replicas == replicas:
+        return DeployIntent(request.origin, services=[desired])
     release = f"release of {service.owner} that changes {spec.name}"
     if service.owner == MANUAL_OWNER:
         release = f"release of {spec.name} by mill deploy"

@@ -91,7 +91,8 @@ async def review_unsafe_changes(
     if not is_dry_run:
         raise UnsafeDeployError(
             f"the deploy is refused: {obstacle.text}",
-            hint=f"deploy that change to the manifest, or else repeat the command with {options}",
+            hint="deploy that change to the manifest. Or, to deploy the manifest as it is, and "
+            f"accept that loss, repeat the command with {options}",
         )
     planned = _add_warnings(planned, [f"this deploy is refused without {options}: {obstacle.text}"])
     rows = build_obstacle_rows([obstacle])

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 
+from reconciler.executor.leader.deploy.failure_logs import add_log_lines
 from reconciler.executor.leader.deploy.stage_context import DeployContext
 from reconciler.executor.leader.deploy.start_activity import StartActivity
 from reconciler.fsm import commands as c
@@ -39,4 +40,5 @@ async def wait_for_restored_services(ctx: DeployContext) -> None:
             f"why with `mill logs {name}`; repeating the command restarts it, and restores nothing"
         )
         failure = DeployFailure(reason=reason, service=name)
+        failure = await add_log_lines(ledger.state, ctx.agents, ctx.current_deploy_record, failure)
         await ctx.try_propose_command(c.FailDataRollback(deploy_id, failure))

@@ -22,6 +22,8 @@ def make_worker_warnings(state: State, agents: AgentPool, deploy: Deploy) -> Ite
     if not deploy.pulls_done:
         return
     failed = deploy.failure.service if deploy.failure else ""
+    # A service that has failed only its page was healthy without its workers.
+    was_healthy = deploy.failure is not None and deploy.failure.is_route_failure
 
     def has_run(name: str) -> bool:
         allocs = state.allocs_of_deploy(deploy.id, name)
@@ -39,7 +41,7 @@ def make_worker_warnings(state: State, agents: AgentPool, deploy: Deploy) -> Ite
         elif worker != failed:
             change = deploy.find_service_change(worker)
             is_cycle = change and failed in state.specs[change.spec_hash].depends_on
-            needed_by = failed if failed in routed and not is_cycle else ""
+            needed_by = failed if failed in routed and not (is_cycle or was_healthy) else ""
             yield WarnDeploy(deploy.id, describe_waiting_worker(worker, needed_by))
 
 

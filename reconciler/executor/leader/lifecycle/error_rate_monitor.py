@@ -15,6 +15,7 @@ import structlog
 from reconciler.errors import MillError
 from reconciler.executor.agent.http_error_counts import ResponseCountsQuery, ResponseCountsReport
 from reconciler.executor.leader.agent_connections import AgentPool
+from reconciler.executor.leader.deploy.failure_logs import add_log_lines
 from reconciler.executor.leader.lifecycle.planned_outages import PlannedOutageTracker
 from reconciler.fsm.allocation_index import find_allocs_of_service
 from reconciler.fsm.commands import RecordWatchErrors
@@ -217,7 +218,8 @@ class DeployErrorRateMonitor:
         origin = get_origin_of_service(state, self._deploy, change.service)
         earlier = find_unproven_predecessor(state, origin, change.service)
         if (earlier and not earlier.excess_errors) or exceeds_error_limit(new, old, limit.percent):
-            return DeployFailure(reason=reason, service=change.service)
+            failure = DeployFailure(reason=reason, service=change.service)
+            return await add_log_lines(state, self._agents, self._deploy, failure)
         self.excess_errors = reason
         return None
 

@@ -6,7 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from reconciler.alarms.service_rules import list_recent_notes
 from reconciler.edge.routing_table import build_edge_routing_table
 from reconciler.executor.agent.start_request_store import (
     mark_planned_shutdown,
@@ -15,6 +14,7 @@ from reconciler.executor.agent.start_request_store import (
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import MISSING_CONTAINER_REASON
 from reconciler.plan.missing_containers import SHUTDOWN_REASON
+from reconciler.plan.recent_events import list_recent_notes
 from tests.executor.drain_helpers import deploy_baseline, drain_node, live_allocs, service
 from tests.executor.world import virtual_time_world
 

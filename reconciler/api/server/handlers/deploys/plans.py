@@ -140,7 +140,9 @@ async def rehearse_service(ctx: RequestContext, call: rehearsal_calls.RehearseSe
                 name, 1 if call.replicas is None else call.replicas, origin("scale")
             )
         case "rollback":
-            request = RollbackRequest(name, None, origin("rollback"))
+            request = RollbackRequest(
+                name, None, origin("rollback"), restore_access=call.restore_access
+            )
         case _:
             request = RestartRequest((name,), origin("restart"))
     return await _stream_rehearsal(ctx, ctx.server_dependencies.deploys.rehearse(request))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from functools import partial
+from urllib.parse import unquote
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -25,7 +26,8 @@ from reconciler.api.server.handlers.deploys.stream import start_and_respond
 from reconciler.api.server.lookups import require_source
 from reconciler.api.server.request_bodies import validate_pause_reason
 from reconciler.api.server.scope import reject_service_scoped_token, require_accessible_service
-from reconciler.errors import Unprocessable
+from reconciler.api.types.tokens import REASON
+from reconciler.errors import Unprocessable, printable
 from reconciler.executor.leader.admission.change_requests import (
     ChangeRequest,
     RemovalRequest,
@@ -36,6 +38,8 @@ from reconciler.executor.leader.admission.change_requests import (
 )
 from reconciler.fsm.token_scopes import list_scopes
 from reconciler.language.shared_limits_and_parsers import MAX_REPLICAS
+
+MAX_STOP_REASON_CHARS = 200
 
 
 async def start_deploy(ctx: RequestContext, call: calls.StartDeploy) -> Response:
@@ -157,7 +161,10 @@ async def scale_service(ctx: RequestContext, call: calls.ScaleService) -> Respon
         )
     key = deploy_idempotency_key(ctx)
     origin = ctx.build_deploy_trigger("scale")
-    origin = replace(origin, is_unexplained_stop=not replicas and ctx.lacks_reason())
+    if not replicas:
+        why = unquote(ctx.request.headers.get(REASON, "")).strip()
+        reason = printable(why)[:MAX_STOP_REASON_CHARS]
+        origin = replace(origin, subject=reason, is_unexplained_stop=not reason)
     return await _start_change(ctx, call, ScaleRequest(name, replicas, origin, key))
 
 

@@ -78,7 +78,8 @@ def _check_steps_are_confirmed(
 def _build_mismatch(call: calls.ReleaseCommit, cause: str) -> Conflict:
     return Conflict(
         f"cannot release {call.commit[:7] or 'an unnamed commit'}: {cause}; nothing was changed",
-        hint=f"to review and confirm it, run on a terminal: mill git release {call.name}",
+        hint="review and confirm it, in the web UI or on a terminal with: "
+        f"mill git release {call.name}",
     )
 
 
