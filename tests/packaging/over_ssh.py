@@ -153,7 +153,10 @@ def check_upgrade(directory: Path) -> None:
     old = build_last_release()
     new = directory / "mill.deb"
     build_package(HOST_ARCHITECTURE, new)
-    with create_servers(directory, 3) as (laptop, servers):
+    with (
+        create_servers(directory, 3) as (laptop, servers),
+        serve_internet(directory, laptop, servers, {}),
+    ):
         first, second, third = servers
         share_package(old, servers)
         _create_old_cluster(laptop, servers, old)
