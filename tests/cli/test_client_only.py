@@ -68,6 +68,7 @@ def iter_imports(node: ast.AST, *, in_functions: bool) -> Iterator[str]:
 def find_client_modules() -> list[str]:
     """Return every module that a client command can import, also from inside a function."""
     modules = sorted({f"reconciler.cli.commands.{entry[0]}" for entry in COMMANDS.values()})
+    modules.append("reconciler.cli.ssh.node_setup")  # imported before the check of the system
     for module in modules:  # grows during the loop
         if source := find_source(module):
             tree = ast.parse(source.read_text())

@@ -239,19 +239,25 @@ def _upgrade_nodes(
 
     try:
         while nodes := plan():
-            server = remaining[nodes[0].name]
-            if server.facts.has_installed(VERSION):
-                print_notice(settings, f"  restarting the agent of {nodes[0].name}")
-                server.connection.run_checked("restart the agent", "systemctl restart mill")
-            else:
+            name = nodes[0].name
+            server = remaining[name]
+            if not server.facts.has_installed(VERSION):
                 package = packages[server.facts.architecture]
                 server.upload(package)
-                if [node.name for node in plan()[:1]] != [nodes[0].name]:
+                if [node.name for node in plan()[:1]] != [name]:
                     continue  # an upload may take minutes
-                server.install(package)
+                server.install(package)  # which restarts the agent, if it runs
                 server.connection.run_checked("start the agent", "systemctl start mill")
-            _wait_until_upgraded(settings, nodes[0].name)
-            del remaining[nodes[0].name]
+            elif not _wait_until_upgraded(settings, name, known_nodes.LEADER_TIMEOUT_S):
+                print_notice(settings, f"  restarting the agent of {name}")
+                server.connection.run_checked("restart the agent", "systemctl restart mill")
+            if not _wait_until_upgraded(settings, name, known_nodes.READY_TIMEOUT_S):
+                raise Unavailable(
+                    f"node {name} has the package, but does not become ready with mill {VERSION}",
+                    hint=f"read its log there with: journalctl -u mill; then {REPEAT_HINT}",
+                )
+            print_notice(settings, f"  {name} is ready with mill {VERSION}")
+            del remaining[name]
     except MillError:
         with contextlib.suppress(MillError):
             status = known_nodes.wait_for_status(settings, 0)
@@ -260,13 +266,8 @@ def _upgrade_nodes(
         raise
 
 
-def _wait_until_upgraded(settings: CliSettings, name: str) -> None:
+def _wait_until_upgraded(settings: CliSettings, name: str, timeout_s: float) -> bool:
     def is_done(status: ClusterStatusResponse) -> bool:
         return any(node.name == name and _is_upgraded(node) for node in status.nodes)
 
-    if not is_done(known_nodes.wait_for_status(settings, known_nodes.READY_TIMEOUT_S, is_done)):
-        raise Unavailable(
-            f"node {name} has the package, but does not become ready with mill {VERSION}",
-            hint=f"read its log there with: journalctl -u mill; then {REPEAT_HINT}",
-        )
-    print_notice(settings, f"  {name} is ready with mill {VERSION}")
+    return is_done(known_nodes.wait_for_status(settings, timeout_s, is_done))
