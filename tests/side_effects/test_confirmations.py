@@ -128,13 +128,18 @@ QUESTIONS = {
     "a guard, which a script passes only with an option": {
         *("deploy_manifests", "confirm_rollback_with_data", "_revoke_user"),
         *("_confirm_move_to_rebuilt_cluster", "_confirm_recovery", "leave_current_cluster"),
-        *("approve_preview", "release_commit"),
+        *("approve_preview", "release_commit", "_confirm_upgrade"),
     },
     "it only confirms what the command names": {
         *("roll_back_services", "rollback_source", "resume_git_source", "approve_commit"),
         *("_confirm_discard", "resolve_hotfix", "_confirm_data_loss", "delete_repository"),
     },
-    "it offers something more": {"_offer_hold", "_offer_agent_start"},
+    "it offers something more": {
+        "_offer_hold",
+        "_offer_agent_start",
+        "_open_firewall",
+        "_turn_https_on",
+    },
 }
 
 

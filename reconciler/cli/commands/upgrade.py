@@ -81,7 +81,9 @@ def upgrade_cluster(
             provider.check_can_provide(architecture)
         result["nodes"] = [node.name for node in nodes]
         if nodes:
-            _confirm(settings, _format_plan(status, nodes, servers), is_needed=not (yes or dry_run))
+            _confirm_upgrade(
+                settings, _format_plan(status, nodes, servers), is_needed=not (yes or dry_run)
+            )
         if nodes and not dry_run:
             built = {name: provider.provide(name) for name in architectures}
             result["backup"] = str(_back_up(settings, status))
@@ -204,7 +206,7 @@ def _format_plan(
     ]
 
 
-def _confirm(settings: CliSettings, plan: list[str], *, is_needed: bool) -> None:
+def _confirm_upgrade(settings: CliSettings, plan: list[str], *, is_needed: bool) -> None:
     if is_needed and can_ask(settings):
         confirm_plan(map(sanitize_line, plan), "Upgrade now?")
         return
