@@ -53,7 +53,7 @@ SHARE_FILES = """
 cat >/var/shared/hook <<'END'
 [ "$DPKG_HOOK_ACTION" != unpack ] || umount --lazy /usr/lib/mill 2>/dev/null
 version=$(dpkg-query -W -f '${Version}' mill 2>/dev/null)
-if [ "$DPKG_HOOK_ACTION" = configure ] && [ -e /var/shared/$version ]; then
+if [ "$DPKG_HOOK_ACTION" = configure ] && [ -f /var/shared/$version ]; then
   mkdir -p /mnt/$version /usr/lib/mill
   mount -o loop,ro /var/shared/$version /mnt/$version
   mount --bind /mnt/$version/usr/lib/mill /usr/lib/mill

@@ -361,7 +361,7 @@ def _allow_public_ip(
 
 def _run_doctor(settings: CliSettings, server: Server, node: _StartedNode) -> None:
     result = server.try_mill("doctor", node.context_option)
-    lines = (result.stdout + result.stderr).splitlines()
+    lines = (result.stdout or result.stderr).splitlines()
     if result.code and not settings.shows_progress:
         warn(f"mill doctor found problems: {' '.join(map(str.strip, lines))}", settings)
     print_notice(
