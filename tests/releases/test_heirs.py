@@ -151,6 +151,17 @@ def test_long_chain_goes_back_as_far_as_it_may(
     assert site.list_running("worker") == [restored]
 
 
+def test_watch_reopens_long_after_an_heir_has_taken_it_over(site: PlainSite) -> None:
+    site.stack.faults["worker", "v3"] = CRASH
+    site.stack.faults["blog", "v4"] = Fault("crash")
+    commit = site.release("v2")
+    site.release("v3")
+    site.release("v4", "app", "blog")
+    site.stack.settle()
+    assert site.list_running("worker") == ["v2"]
+    assert site.find_deploy(commit).watch_result == "passed"
+
+
 def test_inherited_worker_does_not_undo_a_hotfix(site: PlainSite) -> None:
     stack = site.stack
     stack.faults["worker", "v2"] = CRASH

@@ -125,7 +125,7 @@ def plan_deploy_revert(
     """Return a revert's changes, whose slots have only the standbys. Raises MillError."""
     records = {service.name: service for service in deploy.before}
     undone = {}
-    revisions = {}
+    revisions: dict[str, Revision] = {}
     for change in list_changes_to_revert(state, deploy, failed_service):
         name = change.service
         old = records[name].find_revision(records[name].live) if name in records else None

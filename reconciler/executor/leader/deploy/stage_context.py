@@ -226,13 +226,18 @@ async def run_for_each_deploy(
     `work` must return once its deploy is no longer selected. It is restarted if it raises.
     """
     started: set[str] = set()
+
+    async def run_and_forget(deploy_id: str) -> None:
+        await retry_contained("deploy", deploy_id, partial(work, deploy_id))
+        if all(deploy.id != deploy_id for deploy in select(ledger.state)):
+            started.discard(deploy_id)  # it may be selected again, as a watch that reopens is
+
     async with asyncio.TaskGroup() as group:
         while True:
             state = await ledger.wait_until(
                 lambda s: any(deploy.id not in started for deploy in select(s))
             )
-            selected = {deploy.id for deploy in select(state)}
-            for deploy_id in sorted(selected - started):
-                group.create_task(retry_contained("deploy", deploy_id, partial(work, deploy_id)))
-            started.clear()
-            started.update(selected)
+            for deploy_id in sorted({deploy.id for deploy in select(state)} - started):
+                started.add(deploy_id)
+                group.create_task(run_and_forget(deploy_id))
+            started.intersection_update(state.deploys)
