@@ -49,7 +49,7 @@ def evaluate_rollback_alarms(state: State, now_ms: int) -> Iterator[Alarm]:
             changed_names |= {change.alarm for change in deploy.alarms}
             changed_names |= {LOG_EXPORT_PREFIX + change.name for change in deploy.log_exports}
             if (
-                deploy.reverts
+                deploy.is_revert
                 and (index == 0 or (changed_names and not changed_names & superseded))
                 and _is_revert_open(state, deploy, now_ms)
             ):

@@ -35,7 +35,7 @@ def evaluate_hotfix_alarms(state: State, source: Source) -> Iterator[Alarm]:
 
 def describe_undone_hotfixes(state: State, source: Source, deploy: Deploy) -> Alarm | None:
     """Return the announcement of a commit that has replaced hotfixes without their changes."""
-    if deploy.outcome != "deployed" or deploy.reverted_by or deploy.origin.source != source.name:
+    if deploy.outcome != "deployed" or deploy.is_reverted or deploy.origin.source != source.name:
         return None
     names_by_id: dict[str, list[str]] = {}
     replaced = list_missing_hotfixes(deploy, "replace")

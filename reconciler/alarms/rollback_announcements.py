@@ -134,7 +134,7 @@ def describe_rollback(state: State, source: Source, deploy: Deploy, now_ms: int)
         who = "the version that was rolled back is serving again"
         if user := failed.origin.author or failed.origin.token:
             who = f"the version that {user} rolled back is serving again"
-    elif deploy.origin.kind == "rollback" and deploy.committed and not deploy.reverted_by:
+    elif deploy.origin.kind == "rollback" and deploy.committed and not deploy.is_reverted:
         what = _describe_manual_rollback(history, deploy)
         severity = "soon"
         hint = advise_after_rollback(state, name, deploy)

@@ -129,7 +129,7 @@ def find_failed_deploy(state: State, alarm: Alarm) -> Deploy | None:
         return None
     newest = find_last_git_deploy(state, source.name, source.head)
     has_failed = newest and newest.outcome in ("rolled_back", "rollback_failed")
-    return newest if newest and (has_failed or newest.reverted_by) else None
+    return newest if newest and (has_failed or newest.is_reverted) else None
 
 
 def _format_sentence(text: str, names: list[str]) -> str:

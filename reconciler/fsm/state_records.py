@@ -1213,6 +1213,19 @@ class Deploy(ImmutableRecord, frozen=True, kw_only=True, rename={"handover": "ca
     """The services that have lasted their own `watch` before the others, with their generation."""
 
     @property
+    def is_reverted(self) -> bool:
+        """Whether a revert has switched traffic away from this deploy.
+
+        Readers ask this and `is_revert`, and use the two ids only to follow the link.
+        """
+        return bool(self.reverted_by)
+
+    @property
+    def is_revert(self) -> bool:
+        """Whether this is the revert of another deploy, and has switched traffic."""
+        return bool(self.reverts) and self.committed
+
+    @property
     def revertible_changes(self) -> tuple[ServiceChange, ...]:
         """The changes that its watch covers, unless a later deploy has taken them out."""
         return self.resumed_watch.changes if self.resumed_watch else self.changes
@@ -1236,7 +1249,7 @@ class Deploy(ImmutableRecord, frozen=True, kw_only=True, rename={"handover": "ca
 
         A default watch that has ended early without a failure counts as none.
         """
-        if self.reverted_by:
+        if self.is_reverted:
             return "failed"
         if self.watch_ended_early:
             failures = self.handover.failures if self.handover else self.watch_interruption

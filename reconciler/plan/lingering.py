@@ -77,7 +77,7 @@ def may_finish_requests(state: State, alloc: Allocation, now_ms: int) -> bool:
     change = deploy.find_service_change(alloc.service) if deploy else None
     if not (successor and deploy and change) or now_ms - successor.at_ms >= MAX_REQUEST_MS:
         return False
-    if deploy.reverts or deploy.origin.kind == "rollback" or change.batch:
+    if deploy.is_revert or deploy.origin.kind == "rollback" or change.batch:
         return False
     return all(
         spec.stop_timeout_ms == DEFAULT_STOP_TIMEOUT_MS and not persistent_volumes(spec)

@@ -75,7 +75,7 @@ class CommitRollback(msgspec.Struct, frozen=True):
 def plan_commit_rollback(state: State, source: Source, target: Release) -> CommitRollback:
     """Plan the rollback to a release. Raises Conflict if its revisions are gone."""
     releases = find_release_history(state, source.name)
-    history = [r.deploy for r in releases.releases.values() if not r.deploy.reverted_by]
+    history = [r.deploy for r in releases.releases.values() if not r.deploy.is_reverted]
     live = releases.live
     rebuild = live if live and is_rebuild_of(state, live, target) else None
     untouched = _list_services_without_rebuilt_image(state, rebuild, target) if rebuild else set()
@@ -435,7 +435,7 @@ def list_kept_task_warnings(state: State, undone: Iterable[Deploy]) -> list[str]
         for change in deploy.tasks
         if change.action in ("create", "update")
         and has_taken_effect(deploy)
-        and not deploy.reverted_by
+        and not deploy.is_reverted
     }
     return [
         f"the task {name} is not rolled back"

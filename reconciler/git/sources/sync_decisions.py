@@ -193,7 +193,7 @@ def find_unrecorded_deploy_of_previous_leader(
     if source.redeploy_index:
         # The deploy may have used the old settings, so its result says nothing about the new ones.
         # It may also have ended after the change or a suspension replaced the status `deploying`.
-        is_live = deploy.outcome == "deployed" and not deploy.reverted_by
+        is_live = deploy.outcome == "deployed" and not deploy.is_reverted
         is_newer = sha and source.applied not in ("", sha)
         is_rolled_back = source.hold or source.resumed or sha in source.quarantined
         if is_unrecorded or (is_live and is_newer and not is_rolled_back):

@@ -107,7 +107,7 @@ def is_older_image(state: State, service: str, digest: str, other_digest: str) -
         revision.digest
         for revision in state.services[service].revisions
         if revision.digest in (digest, other_digest)
-        and not ((origin := state.deploys.get(revision.deploy)) and origin.reverted_by)
+        and not ((origin := state.deploys.get(revision.deploy)) and origin.is_reverted)
     ]
     return digests[:1] == [digest]
 

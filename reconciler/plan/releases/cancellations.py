@@ -54,7 +54,7 @@ def list_cancelled_commits(state: State, source: str) -> list[Deploy]:
     cancelled: list[Deploy] = []
     live = ""
     for deploy in list_deploys_of_source(state, source):
-        is_in_effect = has_taken_effect(deploy) and not deploy.reverted_by
+        is_in_effect = has_taken_effect(deploy) and not deploy.is_reverted
         if is_in_effect and deploy.hold and deploy.hold.commit:
             live = deploy.hold.commit  # the target of a rollback
         if not is_commit_deploy(deploy, source) or deploy.origin.commit == live:

@@ -293,7 +293,7 @@ def _change_from_deploy(
         summary += f" ({ending}, but ran {_format_names(migrations)})"
     status: ChangeStatus = "running"
     if deploy.is_finished:
-        status = "done" if deploy.outcome == "deployed" and not deploy.reverted_by else "failed"
+        status = "done" if deploy.outcome == "deployed" and not deploy.is_reverted else "failed"
     return ClusterChange(
         index=max(deploy_order(deploy), 0) if deploy.id in state.deploys else state.index,
         at_ms=deploy.started_ms,
@@ -305,7 +305,7 @@ def _change_from_deploy(
         commits=commits,
         status=status,
         has_migrated=bool(migrations),
-        is_reverted=bool(deploy.reverted_by),
+        is_reverted=deploy.is_reverted,
         is_replaced=is_replaced,
         by="" if origin.kind == "watch" else origin.requested_by or origin.author or origin.token,
         preview=preview,

@@ -35,6 +35,6 @@ def list_released_changes(state: State) -> list[ServiceChange | TaskChange]:
     """Return the changes of all commits that have switched and were not reverted, oldest first."""
     changes: list[ServiceChange | TaskChange] = []
     for deploy in sorted(state.deploys.values(), key=deploy_order):
-        if deploy.origin.kind == "git" and deploy.committed and not deploy.reverted_by:
+        if deploy.origin.kind == "git" and deploy.committed and not deploy.is_reverted:
             changes += (*deploy.changes, *deploy.tasks)
     return changes

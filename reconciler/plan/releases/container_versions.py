@@ -132,7 +132,7 @@ def with_rejected_containers(
 def _find_recorded_list(state: State, service: Service) -> tuple[RejectedContainers, ...] | None:
     for revision in reversed(service.revisions):
         deploy = state.deploys.get(revision.deploy)
-        if deploy is None or deploy.reverted_by:
+        if deploy is None or deploy.is_reverted:
             continue
         change = deploy.find_service_change(service.name)
         if change is not None and change.rejected_containers is not None:

@@ -41,7 +41,7 @@ class FailedVersion(msgspec.Struct, frozen=True):
         """
         return name == self.name and (
             self.version.is_same_as(version)
-            if self.deploy.reverted_by
+            if self.deploy.is_reverted
             else self.version.has_same_settings(version)
         )
 
@@ -193,6 +193,6 @@ def _overrules(deploy: Deploy, pin: PinnedSecretVersion, item: RolledBackSecret)
     # After a user's rollback, the branch has dropped the value. Committing it is a retry.
     if deploy.origin.kind == "git" and item.commit and pin not in deploy.secret_versions:
         return True
-    return not deploy.reverts and any(
+    return not deploy.is_revert and any(
         change.service in item.services and pin in change.secrets for change in deploy.changes
     )

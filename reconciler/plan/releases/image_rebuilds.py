@@ -151,7 +151,7 @@ def _iter_accepted_images(state: State, name: str) -> Iterator[PushedImage]:
     digests = {workload_image_and_digest(state, name)[1]}
     for revision in state.services[name].revisions if name in state.services else ():
         deploy = state.deploys.get(revision.deploy)
-        if deploy is not None and not deploy.reverted_by:
+        if deploy is not None and not deploy.is_reverted:
             digests.add(revision.digest)
     return (state.images[digest] for digest in digests if digest in state.images)
 

@@ -61,7 +61,7 @@ def list_unreleased_deploys(state: State, source: str) -> list[Deploy]:
     """Return a source's deploys since its last successful commit that are not in effect."""
     failed: list[Deploy] = []
     for deploy in reversed(list_deploys_of_source(state, source)):
-        if has_taken_effect(deploy) and not deploy.reverted_by:
+        if has_taken_effect(deploy) and not deploy.is_reverted:
             if deploy.origin.kind == "git":
                 break
         else:
@@ -92,7 +92,7 @@ def describe_impact_of_failed_deploys(state: State, failed: Sequence[Deploy]) ->
         return "; ".join(warnings)
     if warnings:
         return "; ".join(("the previous version is still running", *warnings))
-    if failed and failed[-1].reverted_by:
+    if failed and failed[-1].is_reverted:
         return "the previous version is running again"
     return "none: the previous version is still running"
 

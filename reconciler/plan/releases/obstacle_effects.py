@@ -163,8 +163,8 @@ def list_obstacles_of_deploy(state: State, deploy_id: str) -> list[Obstacle]:
     deploy = state.deploys.get(deploy_id)
     if deploy is None:
         return [Obstacle("outage", f"deploy {deploy_id} is no longer in the history")]
-    failure = None if deploy.reverted_by else deploy.failure
-    if deploy.outcome == "deployed" and not deploy.reverted_by:
+    failure = None if deploy.is_reverted else deploy.failure
+    if deploy.outcome == "deployed" and not deploy.is_reverted:
         return []
     if failure and failure.is_held_by_hotfix:
         held = list_hotfix_obstacles(state, list_missing_hotfixes(deploy, "hold"))

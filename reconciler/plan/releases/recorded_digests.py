@@ -110,7 +110,7 @@ def was_task_digest_reverted(state: State, task: str, digest: str) -> bool:
     return any(
         (change.task, change.digest) == (task, digest)
         for deploy in state.deploys.values()
-        if deploy.reverted_by
+        if deploy.is_reverted
         for change in deploy.tasks
     )
 

@@ -70,7 +70,7 @@ def _format_key_prefix(rollback: Deploy) -> str:
 
 
 def is_roll_forward(deploy: Deploy) -> bool:
-    return deploy.origin.kind == "watch" and not deploy.reverts
+    return deploy.origin.kind == "watch" and not deploy.is_revert
 
 
 def list_roll_forwards(state: State, rollback: Deploy) -> list[Deploy]:
@@ -81,7 +81,7 @@ def list_roll_forwards(state: State, rollback: Deploy) -> list[Deploy]:
 
 def list_rollbacks_that_allow_roll_forwards(state: State) -> tuple[Deploy, ...]:
     """Return the finished rollbacks after which a service may still roll forward."""
-    rollbacks = (d for d in state.deploys.values() if d.kept_specs or d.reverts)
+    rollbacks = (d for d in state.deploys.values() if d.kept_specs or d.is_revert)
     return tuple(deploy for deploy in rollbacks if deploy.is_finished)
 
 
@@ -90,8 +90,8 @@ def list_pending_roll_forwards(
 ) -> list[PendingRollForward]:
     """Return the services that will roll forward if their old version does not start."""
     failure = rollback.failure
-    failed = state.deploys.get(rollback.reverts) if rollback.reverts else rollback
-    if failure is None or failure.cancelled or failure.has_external_cause or rollback.reverted_by:
+    failed = state.deploys.get(rollback.reverts) if rollback.is_revert else rollback
+    if failure is None or failure.cancelled or failure.has_external_cause or rollback.is_reverted:
         return []
     if failed is None or failed.origin.kind not in ("git", "manual"):
         return []
@@ -112,11 +112,11 @@ def _find_new_version(
     """Return the version that a rollback took from a service, if it was healthy on a new image."""
     name = change.service
     live = state.live_revision(name)
-    restored_number = change.to_revision if rollback.reverts else change.from_revision
+    restored_number = change.to_revision if rollback.is_revert else change.from_revision
     if live is None or live.number != restored_number:
         return None
     new = change
-    if rollback.reverts:
+    if rollback.is_revert:
         # A restart or a later commit may have replaced the failed deploy's own revision.
         revision = state.services[name].find_revision(change.from_revision)
         original = failed.find_service_change(name)
@@ -135,7 +135,7 @@ def _find_new_version(
         alloc.digest == new.digest
         and alloc.revision != new.from_revision
         and alloc.healthy_ms >= max(alloc.started_ms, failed.started_ms)
-        and (rollback.reverts or alloc.deploy == failed.id)
+        and (rollback.is_revert or alloc.deploy == failed.id)
         for alloc in find_allocs_of_service(state.allocations, name)
     )
     return PendingRollForward(rollback, spec, new) if was_healthy else None
@@ -225,7 +225,7 @@ def describe_roll_forwards(state: State, rollback: Deploy) -> list[str]:
 def list_services_not_back(state: State, rollback: Deploy) -> list[str]:
     """Return the services that a rollback starts again, and that have no serving replica."""
     names: Iterable[str] = dict(rollback.vacated)
-    if rollback.reverts:
+    if rollback.is_revert:
         names = (change.service for change in rollback.changes)
     return [
         name

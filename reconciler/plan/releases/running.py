@@ -229,7 +229,7 @@ def _list_manual_changes(state: State, service: Service) -> Iterator[Deploy]:
         deploy = state.deploys.get(revision.deploy)
         if deploy is None:
             return
-        if deploy.reverted_by or deploy.origin.kind in ("restart", "watch"):
+        if deploy.is_reverted or deploy.origin.kind in ("restart", "watch"):
             continue
         if deploy.origin.kind != "git":
             yield deploy
@@ -243,7 +243,7 @@ def list_pins_replaced_by_rollbacks(state: State, service: str) -> set[PinnedSec
     running: tuple[PinnedSecretVersion, ...] = ()
     for deploy in sorted(state.deploys.values(), key=deploy_order):
         change = deploy.find_service_change(service)
-        if change is None or not has_taken_effect(deploy) or deploy.reverted_by:
+        if change is None or not has_taken_effect(deploy) or deploy.is_reverted:
             continue
         if deploy.origin.kind == "rollback":
             replaced |= {*running} - {*change.secrets}
@@ -302,7 +302,7 @@ def find_declared_spec(state: State, service: Service) -> ServiceSpec | None:
     if service.owner in state.sources:
         return state.specs.get(service.source_spec_hash)
     for deploy in sorted(state.deploys.values(), key=deploy_order, reverse=True):
-        is_manifest = deploy.origin.kind == "manual" and deploy.committed and not deploy.reverted_by
+        is_manifest = deploy.origin.kind == "manual" and deploy.committed and not deploy.is_reverted
         if is_manifest and (change := deploy.find_service_change(service.name)):
             return state.specs.get(change.spec_hash)
     return None

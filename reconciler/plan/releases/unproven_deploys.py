@@ -29,9 +29,9 @@ def iter_unproven_deploys(state: State, service: str, before: str = "") -> Itera
         change = deploy.find_service_change(service)
         if change is None or not deploy.committed or deploy_order(deploy) >= undone_from:
             continue
-        if deploy.reverts:
+        if deploy.is_revert:
             undone_from = deploy_number(deploy.reverts)
-        elif deploy.reverted_by or not is_replacement(change):
+        elif deploy.is_reverted or not is_replacement(change):
             continue
         elif deploy.origin.kind in ("restart", "scale"):  # the version stays the same
             if change.watch_ms and deploy.watch_result == "passed":

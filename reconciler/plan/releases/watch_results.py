@@ -28,7 +28,7 @@ def list_interrupted_watches(state: State) -> list[CommitWatch]:
     unseen = set(state.services)
     for deploy in sorted(state.deploys.values(), key=deploy_order, reverse=True):
         names = unseen & {*(change.service for change in deploy.changes), *deploy.inherited}
-        if names and has_taken_effect(deploy) and not (deploy.reverted_by or deploy.reverts):
+        if names and has_taken_effect(deploy) and not (deploy.is_reverted or deploy.is_revert):
             unseen -= {name for name in names if decides_result(state, deploy, name)}
             last_watches |= dict.fromkeys(names - unseen, deploy)
     services: dict[str, list[str]] = {}

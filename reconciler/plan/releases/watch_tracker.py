@@ -69,11 +69,11 @@ class WatchTracker:
         self.hotfixes.add(deploy, hotfixed, {d.id: d for d in self.last_watches.values()}.values())
         origin = deploy.origin
         is_commit = origin.kind == "git" and origin.source == self._source and origin.commit
-        if deploy.reverted_by:
+        if deploy.is_reverted:
             if is_commit and origin.commit != self._commit:
                 self.results[origin.commit] = CommitWatch("failed", deploy, ())
             return
-        if deploy.reverts:
+        if deploy.is_revert:
             self._commit = origin.commit or self._commit
             return
         for name in (*_list_replaced_services(deploy, self._source), *deploy.inherited):
@@ -145,7 +145,7 @@ def find_service_result(state: State, deploy: Deploy, service: str) -> WatchResu
     change = find_covered_change(state, deploy, service)
     if change is None:
         return None
-    if deploy.reverted_by or not deploy.watch_ended_early:
+    if deploy.is_reverted or not deploy.watch_ended_early:
         return deploy.watch_result
     if has_passed_early(state, deploy, service):
         return "passed"

@@ -58,7 +58,7 @@ def _find_last_start_ms(state: State, watched: Deploy, change: ServiceChange) ->
     times_ms = [
         revision.at_ms
         for revision in state.services[change.service].revisions
-        if (deploy := state.deploys.get(revision.deploy)) and (deploy is origin or deploy.reverts)
+        if (deploy := state.deploys.get(revision.deploy)) and (deploy is origin or deploy.is_revert)
     ]
     if change.default_watch_ms and not change.was_failing:
         times_ms += [

@@ -88,7 +88,7 @@ def make_reopening_commands(state: State, deploy: Deploy) -> list[AnyCommand]:
     handover = deploy.handover
     assert handover is not None, "it has awaited its heir"
     heir = state.deploys.get(handover.heir, deploy)
-    heir_stays = heir is not deploy and heir.committed and not heir.reverted_by
+    heir_stays = heir is not deploy and heir.committed and not heir.is_reverted
     unjudged = {*list_watched_services(state, deploy)}
     if heir_stays:
         unjudged -= {*heir.inherited, *(c.service for c in heir.changes if is_replacement(c))}

@@ -35,7 +35,7 @@ def make_revert_commands(
     undone = [*list_earlier_undone_deploys(state, failed), failed]
     first_commit = next((deploy for deploy in undone if deploy.origin.kind == "git"), failed)
     live = state.live_revision(failure.service)
-    if failed.resumed_watch and live and state.deploys.get(live.deploy, failed).reverts:
+    if failed.resumed_watch and live and state.deploys.get(live.deploy, failed).is_revert:
         reason = "it had not passed its watch, and failed when a rollback restored it"
         failure = replace(failure, reason=f"{reason}: {failure.reason}")
     if failed.has_default_watch:

@@ -62,7 +62,7 @@ def services_reverted_without_standby(state: State, deploy: Deploy) -> set[str]:
     stopped = {c.service for c in failed.changes if c.watch_without_standby} if failed else set()
     return {
         change.service
-        for change in (deploy.changes if deploy.reverts else ())
+        for change in (deploy.changes if deploy.is_revert else ())
         if change.slots
         and (change.service in stopped or not any(slot.keep for slot in change.slots))
         and (spec := state.specs.get(change.spec_hash))

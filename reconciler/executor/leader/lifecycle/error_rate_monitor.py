@@ -84,7 +84,7 @@ def _list_live_nodes(state: State) -> set[str]:
 def _is_from_failed_deploy(state: State, alloc: Allocation) -> bool:
     """Return True for a replica of a deploy, such as a hotfix, that was rolled back."""
     deploy = state.deploys.get(alloc.deploy)
-    return deploy is not None and deploy.failure is not None and not deploy.reverts
+    return deploy is not None and deploy.failure is not None and not deploy.is_revert
 
 
 class DeployErrorRateMonitor:

@@ -272,7 +272,7 @@ class OldAllocShutdownController(msgspec.Struct):
             if self.agents.deploy_waiters.has_waiter(state, deploy.id)
             or deploy.outcome == "rolling_back"
             or deploy.pending_revert
-            or deploy.reverts
+            or deploy.is_revert
             or (deploy.origin.kind == "rollback" and not deploy.committed)
         )
 

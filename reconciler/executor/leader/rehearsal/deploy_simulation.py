@@ -444,7 +444,7 @@ class DeployRehearsalScenario:
 
     def _client_impact(self) -> dict[str, ClientImpact]:
         deploy = self.simulated_deploy_record
-        keeps_crashing = self.fault.behavior == "falls" and not (deploy and deploy.reverted_by)
+        keeps_crashing = self.fault.behavior == "falls" and not (deploy and deploy.is_reverted)
         impact = {}
         for name, transitions in self._availability.items():
             spans = [
@@ -487,7 +487,7 @@ class DeployRehearsalScenario:
             outcome=""
             if deploy is None
             else "taken_back"
-            if deploy.reverted_by
+            if deploy.is_reverted
             else deploy.outcome,
             reason=deploy.failure.reason if deploy and deploy.failure else "",
             elapsed=elapsed_ms / 1000,
