@@ -267,6 +267,7 @@ def test_alarm_about_an_automatic_revert_ends(cluster: PlanningCluster, kind: st
         started_ms=1,
         deadline_ms=2,
         outcome="deployed",
+        committed=True,
         reverted_by="d-2",
     )
     revert = replace(
