@@ -130,7 +130,8 @@ def find_lingering_allocs(allocations: Mapping[str, Allocation]) -> list[Allocat
     """Return the allocations that have ended but still run, sorted by id."""
     if isinstance(allocations, _IndexedAllocations):
         return [allocations[key] for key in sorted(allocations.lingering_ids)]
-    return sorted(filter(attrgetter("is_lingering"), allocations.values()), key=attrgetter("id"))
+    allocs = filter(attrgetter("linger_phase"), allocations.values())  # a scan at the speed of C
+    return sorted(filter(attrgetter("is_lingering"), allocs), key=attrgetter("id"))
 
 
 def count_active_allocs(allocations: Mapping[str, Allocation]) -> int:
