@@ -61,7 +61,7 @@ async def test_webhook_rollback_and_hotfix_reach_the_visitor(cluster, tmp_path):
         assert await is_serving("first")
 
         (tmp_path / "fix.mill").write_text(publish("hotfix"))
-        await run(f"deploy {tmp_path / 'fix.mill'}")
+        await run(f"deploy --yes {tmp_path / 'fix.mill'}")
         assert await is_serving("hotfix")
         assert "web" in await run("hotfix list")
     await run("git remove mission --prune")

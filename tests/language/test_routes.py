@@ -121,8 +121,8 @@ service "s" { image = "a"; port = 1
 @pytest.mark.parametrize(
     ("body", "message", "hint"),
     [
-        ('redirect = "app.example.com"', "redirect loop", "tls = true"),
-        ('redirect = "https://app.example.com"', "redirect loop", "tls = true"),
+        ('redirect = "app.example.com"', "redirect loop", "HTTPS by itself"),
+        ('redirect = "https://app.example.com"', "redirect loop", "HTTPS by itself"),
         ('path = "/a"; redirect = "/a/b"', "redirect loop", "a different host"),
         ('redirect = "*.example.com"', "invalid host or port", "for example"),
         ('redirect = "ftp://example.com"', "must be a host", "for example"),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 import pytest
@@ -9,6 +10,7 @@ import pytest
 from reconciler.api.token_formats import parse_login_code
 from reconciler.cli import contexts
 from reconciler.cli.commands import node_setup
+from reconciler.executor.containerd.file_rescue import record_failure
 from reconciler.fsm.state_records import VolumeBackups
 from reconciler.language.spec import Volume
 from reconciler.machine import leave_report
@@ -89,8 +91,11 @@ def test_unreadable_state_and_failed_rescue_are_reported_and_hide_nothing(tmp_pa
     installation = NodeInstallation(tmp_path / "mill")
     bootstrap_cluster(installation, "node-1", "127.0.0.1", lambda _cluster: None)
     config = installation.load_config()
-    files = {"app/uploads/a": "1", "deep/" * 70 + "file": "1"}
-    rescue, _ = rescue_files(tmp_path, installation.data_dir / "rescues", files)
+    rescues = installation.data_dir / "rescues"
+    (rescue,) = rescue_files(tmp_path, rescues, {"app/uploads/a": "1"})
+    (other,) = rescue_files(tmp_path, rescues, {"app/media/b": "1"})
+    shutil.rmtree(rescues / other.id / "data")
+    record_failure(rescues, other, "the disk is full")
 
     lookup, advice, _ = leave_report.describe_effects(config, is_draining=True)
     assert lookup.startswith("warning: cannot look up the affected services")
@@ -99,7 +104,7 @@ def test_unreadable_state_and_failed_rescue_are_reported_and_hide_nothing(tmp_pa
     report = leave_report.build_leave_report(config, ["192.0.2.2:4400"], [])
     kept, failed = report.warnings
     assert kept.endswith(f"{installation.data_dir}/rescues/{rescue.id}/data")
-    assert "failed: the search reached its limit" in failed
+    assert "failed: the disk is full" in failed
     assert report.steps[-1] == "for CI, set MILL_ADDRESS to https://192.0.2.2:4400"
     login = parse_login_code(report.login)
     assert (login.addresses, login.token) == (("192.0.2.2:4400",), "")

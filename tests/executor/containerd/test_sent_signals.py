@@ -16,10 +16,10 @@ from reconciler.executor.containerd.sent_signals import SentSignal, judge_stop
         (None, 1, 0, False, "exited with code 1."),
         (True, 137, 30, True, "killed after its `stop_timeout` of 30s"),
         (True, 137, 5, False, "killed early"),
-        (True, 0, 30, True, "s after its stop signal"),
+        (True, 0, 30, True, "exited with code 0, "),
         (True, 143, 0, False, "exited with code 143"),
         (False, 143, 0, False, "ended by the unhandled stop signal"),
-        (False, 143, 5, False, "exited with code 143 after"),
+        (False, 143, 5, False, "exited with code 143, "),
         (False, 0, 0, False, "exited with code 0"),
     ],
 )
