@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from reconciler.executor.leader.lifecycle.error_rate_monitor import QUERY_TIMEOUT_S
 from reconciler.fsm.state_records import Deploy
 from tests.sim.whole import stories
 from tests.sim.whole.traffic import FAILING_USER
@@ -44,7 +45,8 @@ def test_failing_version_is_rolled_back_even_if_the_leader_dies(fault: str) -> N
         if fault != "none":
             getattr(world, fault)(recorder.wait_for_leader())
         recorder.until(lambda: not world.cluster_invariants.newest.oldest_watched_deploy_id)
-        assert world.now_s - switched_s < 10
+        # One poll finds the errors, up to two confirm them, and each waits for a dead node.
+        assert world.now_s - switched_s < (6 if fault == "none" else 6 + 3 * QUERY_TIMEOUT_S)
         state = world.cluster_invariants.newest
         record = state.deploys[deploy]
         assert record.reverted_by
