@@ -97,7 +97,6 @@ nav:
       - Password rotation: guides/rotation.md
       - If someone leaves: guides/lost-access.md
       - Leave mill: guides/leave-mill.md
-  - All topics: reference/index.md
   - Apps:
       - Generate a manifest: reference/new.md
       - Import a configuration: reference/import.md
@@ -173,8 +172,6 @@ nav:
   - Internals:
       - internals/decisions.md
       - internals/architecture.md
-      - internals/developing.md
-      - internals/release-rules.md
       - internals/proof.md
       - internals/benchmarks.md
       - internals/scaling.md

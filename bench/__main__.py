@@ -1,4 +1,4 @@
-"""Run the benchmarks, and write their figures into docs/internals/benchmarks.md and the README.
+"""Run the benchmarks, and write their figures into the manual and the READMEs.
 
 Every run adds its rounds to those that already ran on the same commit of the product. The pages
 are written once every benchmark has run on that commit, also if some failed or missed a target.
@@ -57,7 +57,7 @@ def publish_results(store: RoundStore, benchmarks: Sequence[str]) -> int:
         )
     else:
         write_tables(store.root, store.commit, results)
-        print("\nwrote docs/internals/benchmarks.md and README.md")
+        print("\nwrote README.md, bench/README.md and docs/internals/benchmarks.md")
     if missed := [item.name for item in results if has_missed_target(item.summaries)]:
         print(f"error: these benchmarks missed a target: {', '.join(missed)}", file=sys.stderr)
     if failed := [item.name for item in results if item.has_last_run_failed]:

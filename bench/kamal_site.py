@@ -128,7 +128,7 @@ def find_kamal() -> KamalInstallation:
     if missing:
         skip_benchmark(
             f"the comparison with Kamal needs {'; '.join(missing)}\n"
-            'hint: see "Beside Kamal" in docs/internals/benchmarks.md'
+            'hint: see "Install Kamal for the comparison" in bench/README.md'
         )
     return KamalInstallation(Path(root).resolve(), Path(proxy).resolve())
 

@@ -1,4 +1,4 @@
-"""Write the stored figures into `docs/internals/benchmarks.md` and the README."""
+"""Write the stored figures into `docs/internals/benchmarks.md` and the two READMEs."""
 
 from __future__ import annotations
 
@@ -25,22 +25,24 @@ _GENERATED_RE = re.compile(f"{re.escape(START_MARKER)}.*?{re.escape(END_MARKER)}
 
 
 def write_tables(root: Path, commit: str, results: Sequence[BenchmarkResults]) -> None:
-    """Replace the generated parts of both pages."""
+    """Replace the generated parts of the three pages."""
     figures = [(item.name, summary) for item in results for summary in item.summaries]
     headlines = [(name, summary) for name, summary in figures if summary.figure.is_headline]
     others = [(name, summary) for name, summary in figures if not summary.figure.is_headline]
     verdicts = Counter(verdict for _, summary in figures for verdict in summary.verdicts)
-    sections = (
-        "## Main figures",
-        format_figures(headlines),
+    origin = (
         f"Version {VERSION}, commit `{commit}`, on {time.strftime('%Y-%m-%d')}.\n"
-        f"Machine: {describe_machine()}.",
-        f"Targets on this page: {verdicts['met']} met, {verdicts['missed']} missed, "
-        f"{verdicts['undecided']} undecided.{_describe_runs(results)}",
-        "## Other figures",
-        format_figures(others),
+        f"Machine: {describe_machine()}."
     )
-    _replace_generated_part(root / "docs/internals/benchmarks.md", "\n\n".join(sections))
+    targets = (
+        f"Targets of all figures: {verdicts['met']} met, {verdicts['missed']} missed, "
+        f"{verdicts['undecided']} undecided.{_describe_runs(results)}"
+    )
+    for page, sections in (
+        ("docs/internals/benchmarks.md", ("## Main figures", format_figures(headlines), origin)),
+        ("bench/README.md", ("## Other figures", format_figures(others), origin, targets)),
+    ):
+        _replace_generated_part(root / page, "\n\n".join(sections))
     table = _format_table(
         "| what | mill | compared with | ratio |\n|---|--:|---|--:|",
         _format_readme_rows([summary for _, summary in headlines]),

@@ -23,7 +23,6 @@ SEARCH_BOOSTS = {
     "reference/commands.html": 0.55,
     "reference/glossary.html": 0.7,
     "reference/import.html": 0.8,
-    "reference/index.html": 0.3,
     "guides/lost-access.html": 0.6,
     "guides/remove-a-project.html": 0.6,
     "examples/": 0.5,

@@ -7,12 +7,19 @@ from dataclasses import dataclass
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
+CONTRIBUTOR_PAGES = (
+    ROOT / "DEVELOPING.md",
+    ROOT / "bench/README.md",
+    ROOT / "tests/README.md",
+    ROOT / "tests/plan/release-rules.md",
+    *sorted((ROOT / "docs/internals").glob("*.md")),
+)
 PAGES = (
     ROOT / "README.md",
     ROOT / "CHANGELOG.md",
     ROOT / "UPGRADE-HISTORY.md",
     ROOT / "CONTRIBUTING.md",
-    *sorted((ROOT / "docs").rglob("*.md")),
+    *sorted({*CONTRIBUTOR_PAGES, *(ROOT / "docs").rglob("*.md")}),
     *sorted((ROOT / "examples").rglob("*.md")),
 )
 FIRST_SETUP = (

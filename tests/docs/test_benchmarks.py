@@ -20,6 +20,7 @@ from tests.docs.pages import read_page, read_table
 
 ROOT = Path(__file__).parents[2]
 PAGE = "docs/internals/benchmarks.md"
+OTHERS_PAGE = "bench/README.md"
 SCRIPTED_BENCHMARK = """
 import os
 figure = '{"what": "a deploy", "unit": "s", "limit": 2}'
@@ -89,10 +90,10 @@ def commit_all(root):
 
 @pytest.fixture
 def checkout(tmp_path):
-    """A repository with both pages, a product, and the benchmarks `one` and `two`."""
+    """A repository with the pages, a product, and the benchmarks `one` and `two`."""
     for directory in ("docs/internals", "reconciler", "bench"):
         (tmp_path / directory).mkdir(parents=True)
-    for page in ("README.md", PAGE):
+    for page in ("README.md", PAGE, OTHERS_PAGE):
         shutil.copy(ROOT / page, tmp_path / page)
     for file in ("reconciler/node.py", "bench/__init__.py", "bench/helper.py"):
         (tmp_path / file).write_text("")
@@ -165,25 +166,25 @@ def run_bench(checkout, *arguments, **scripts):
 @pytest.mark.soak
 def test_repeat_adds_rounds_and_cannot_hide_a_miss_or_a_crash(checkout):
     assert run_bench(checkout, one="3 3 3 3 3 3 1", two="1 1 1 1 1 1 0") == 1
-    page = (checkout / PAGE).read_text()
+    page = (checkout / OTHERS_PAGE).read_text()
     assert "| at most 2 s: **missed** | 6 | `one` |" in page
     assert "| at most 2 s: met | 6 | `two` |" in page
 
     assert run_bench(checkout, "--resume", one="1 1 1 1 1 1 0") == 0
-    page = (checkout / PAGE).read_text()
+    page = (checkout / OTHERS_PAGE).read_text()
     assert "| at most 2 s: undecided | 12 | `one` |" in page
     assert "| at most 2 s: met | 6 | `two` |" in page
     assert "Repeated runs: `one` 1.\nFailed or interrupted: `one` 1." in page
 
     assert run_bench(checkout, "one", one="3 " * 20 + "0") == 1
-    assert "| at most 2 s: **missed** | 32 | `one` |" in (checkout / PAGE).read_text()
+    assert "| at most 2 s: **missed** | 32 | `one` |" in (checkout / OTHERS_PAGE).read_text()
 
 
 @pytest.mark.slow
 def test_results_of_other_benchmarks_are_published_if_one_is_skipped(checkout):
     (checkout / "bench/one.py").write_text(f"raise SystemExit({EXIT_SKIPPED})")
     assert run_bench(checkout, two="1 1 1 1 1 1 0") == 0
-    assert "| at most 2 s: met | 6 | `two` |" in (checkout / PAGE).read_text()
+    assert "| at most 2 s: met | 6 | `two` |" in (checkout / OTHERS_PAGE).read_text()
 
 
 def test_rounds_are_kept_until_the_product_or_the_benchmark_changes(checkout):
@@ -219,10 +220,13 @@ def test_pages_give_each_figure_once_and_keep_their_other_text(checkout, monkeyp
     assert (
         "| a deploy | 400 ms (300-500) | Swarm: 2.00 s | 0.20 (0.15-0.25) | | 6 | `one` |\n"
         "| | | `ctr`: 200 ms | 2.00 (1.50-2.50) | ratio at most 1.3: **missed** | 6 | |\n"
-    ) in page.partition("## Other figures")[0]
-    assert page.count("400 ms") == 1
-    assert "| failed requests | 0 of 3,000 | | | 0: met | 6 | `one` |" in page
-    assert "1 met, 1 missed, 0 undecided" in page
+    ) in page
+    others = (checkout / OTHERS_PAGE).read_text()
+    assert (page + others).count("400 ms") == 1
+    assert "| failed requests | 0 of 3,000 | | | 0: met | 6 | `one` |" in others
+    assert "1 met, 1 missed, 0 undecided" in others
+    assert "commit `abc`" in page
+    assert "commit `abc`" in others
     readme, before = ((root / "README.md").read_text() for root in (checkout, ROOT))
     assert f":|\n| a deploy | 400 ms | Swarm: 2.00 s | 0.20 |\n\n{tables.END_MARKER}" in readme
     assert readme.partition(tables.START_MARKER)[0] == before.partition(tables.START_MARKER)[0]

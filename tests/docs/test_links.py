@@ -7,7 +7,15 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.pages import PAGES, ROOT, find_inline_code, read_prose, read_table, relative_name
+from tests.docs.pages import (
+    CONTRIBUTOR_PAGES,
+    PAGES,
+    ROOT,
+    find_inline_code,
+    read_prose,
+    read_table,
+    relative_name,
+)
 
 _LINK_RE = re.compile(r"\[[^\]]*\]\(([^)\s]+)\)")
 _NAMED_PAGE_RE = re.compile(r"(?:\bdocs|/usr/share/doc/mill)/([\w/-]+\.md)(?:#([\w-]+))?")
@@ -68,7 +76,8 @@ def test_moved_section_that_a_released_message_cites_keeps_its_heading(path: str
 
 def test_headings_that_the_code_and_the_tests_cite_exist() -> None:
     """A citation has the form: "Heading" in `page.md`. It may list several headings."""
-    pages = {page.name: page for page in PAGES if page.parent.name in ("reference", "internals")}
+    pages = {page.name: page for page in PAGES if page.parent.name == "reference"}
+    pages |= {page.name: page for page in CONTRIBUTOR_PAGES}
     citations = {
         (relative_name(file), heading, page)
         for directory in ("reconciler", "tests")

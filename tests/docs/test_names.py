@@ -11,12 +11,19 @@ import pytest
 from reconciler.cli.helptext import iter_all_commands
 from reconciler.cli.main import cli
 from reconciler.language.top_level_blocks import PREVIEW_VARIABLES
-from tests.docs.pages import PAGES, ROOT, find_inline_code, read_prose, relative_name
+from tests.docs.pages import (
+    CONTRIBUTOR_PAGES,
+    PAGES,
+    ROOT,
+    find_inline_code,
+    read_prose,
+    relative_name,
+)
 
 USER_PAGES = [
     page
     for page in PAGES
-    if page.parent.name != "internals"
+    if page not in CONTRIBUTOR_PAGES
     and page.name not in ("UPGRADE-HISTORY.md", "dependencies.md", "upgrading.md")
 ]
 """The other pages also name functions, other packages, and names that no longer exist."""
@@ -92,9 +99,7 @@ def _read_source_words() -> frozenset[str]:
     )
 
 
-@pytest.mark.parametrize(
-    "page", [page for page in PAGES if page.parent.name == "internals"], ids=relative_name
-)
+@pytest.mark.parametrize("page", CONTRIBUTOR_PAGES, ids=relative_name)
 def test_identifiers_in_pages_for_developers_exist(page: Path) -> None:
     codes = find_inline_code(read_prose(page))
     names = {code for code in codes if re.fullmatch(r"\w+_\w+|(?:[A-Z][a-z]+){2,}", code)}

@@ -7,12 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.pages import PAGES, read_page, read_prose, relative_name
+from tests.docs.pages import PAGES, read_prose, relative_name
 
 LISTS = ("language", "api", "commands", "upgrading")
 TOPIC_PAGES = [page for page in PAGES if page.parent.name == "reference" and page.stem not in LISTS]
 MAX_CELL_WORDS = 30
-MAX_RELEASE_RULES_WORDS = 5_000
 MAX_SECTIONS = 20
 
 
@@ -26,7 +25,3 @@ def test_table_cells_are_short(page: Path) -> None:
     rows = (line for line in read_prose(page).splitlines() if line.lstrip().startswith("|"))
     cells = [cell for row in rows for cell in re.split(r"(?<!\\)\|", row)]
     assert [cell for cell in cells if len(cell.split()) > MAX_CELL_WORDS] == []
-
-
-def test_release_rules_are_within_their_word_limit() -> None:
-    assert len(read_page("docs/internals/release-rules.md").split()) <= MAX_RELEASE_RULES_WORDS

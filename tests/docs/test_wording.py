@@ -1,4 +1,4 @@
-"""Names and docstrings use standard terms (docs/internals/developing.md, "Wording")."""
+"""Names and docstrings use standard terms (DEVELOPING.md, "Wording")."""
 
 from __future__ import annotations
 

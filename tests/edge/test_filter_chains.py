@@ -63,9 +63,7 @@ def test_certificate_for_catch_all_host_is_the_default() -> None:
 
 @pytest.mark.slow
 def test_listener_and_routes_stay_small_with_1000_hosts() -> None:
-    """Envoy reprocesses the whole listener and all routes on each change;
-    see docs/internals/benchmarks.md.
-    """
+    """Envoy reprocesses the whole listener and all routes on each change."""
     authority = create_ca()
     builder = XdsResourceBuilder(
         IngressConfig("127.0.0.1", 80, 443), issue_tls_identity(authority, "node-1")

@@ -2,6 +2,7 @@
 
 Each machine runs `mill agent` and one replica with a health check, and gets no requests. The time
 of a node's processes, and of the programs that they ran, is read from /proc over one minute.
+The target for mill's own processes on a follower is under 1 % of a core, on quiet cores.
 """
 
 from __future__ import annotations

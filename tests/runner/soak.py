@@ -1,7 +1,7 @@
 """Run the long soak tests, one part at a time: `make soak`, or `make soak PARTS="disk vm"`.
 
 A part in `FULL_SIZES` can run at another size, as in `seeds=500`. A failed part does not stop the
-others. Each result is recorded in the manual. The exit status is 1 if any part failed.
+others. Each result is recorded in tests/README.md. The exit status is 1 if any part failed.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from datetime import timedelta
 from reconciler.version import VERSION
 from tests.runner.parallel import CLEANUP_TIMEOUT_S, ROOT, Lane, end_at_the_first_signal
 from tests.runner.report_plugin import RECORD_FILE_ENV
-from tests.runner.soak_results import PAGE, RESULTS_FILE, PartResult, record_result
+from tests.runner.soak_results import PAGE, RESULTS_FILE, PartResult, record_result, write_table
 from tests.upgrade.versions import LAST_RELEASE_COMMIT
 
 Command = Sequence[str]
@@ -299,6 +299,9 @@ def main(arguments: list[str]) -> int:
         "parts", nargs="*", metavar="PART[=SIZE]", help="the parts to run; default: all"
     )
     parser.add_argument("--list", action="store_true", help="list the parts and exit")
+    parser.add_argument(
+        "--write-table", action="store_true", help="write the recorded results again and exit"
+    )
     options = parser.parse_args(arguments)
     names = []
     sizes = {}
@@ -315,6 +318,9 @@ def main(arguments: list[str]) -> int:
         parser.error(f"unknown part: {', '.join(unknown)}. The parts are: {', '.join(parts)}")
     if options.list:
         print("\n".join(parts))
+        return 0
+    if options.write_table:
+        write_table(ROOT, parts, VERSION)
         return 0
     commit = describe_commit()
 

@@ -7,6 +7,7 @@ import sys
 
 import pytest
 
+from reconciler.version import VERSION
 from tests.runner.parallel import ROOT
 from tests.runner.soak import (
     FULL_SIZES,
@@ -18,9 +19,11 @@ from tests.runner.soak import (
     run_parts,
 )
 from tests.runner.soak_results import (
+    END_MARKER,
     HEADING,
     PAGE,
     RESULTS_FILE,
+    START_MARKER,
     PartResult,
     load_results,
     record_result,
@@ -128,10 +131,11 @@ def test_invalid_size_is_rejected(argument, capsys):
     assert f"invalid size: {argument}" in capsys.readouterr().err
 
 
-def test_table_shows_the_last_result_and_the_parts_that_never_ran(tmp_path):
-    for path, text in ((RESULTS_FILE, "{}"), (PAGE, f"before\n{HEADING}\nafter\n")):
-        (tmp_path / path).parent.mkdir(parents=True)
-        (tmp_path / path).write_text(text)
+def test_table_shows_the_last_results_of_one_version_and_names_the_other_parts(tmp_path):
+    (tmp_path / RESULTS_FILE).parent.mkdir(parents=True)
+    (tmp_path / RESULTS_FILE).write_text("{}")
+    (tmp_path / PAGE).write_text(f"before\n{START_MARKER}{END_MARKER}\nafter\n")
+    record_result(tmp_path, "abcd", "c", PartResult("passed", "0.9", "old", "full"))
     commands = {"a": [["true"]], "b": [["true"]]}
 
     durations = {}
@@ -145,14 +149,15 @@ def test_table_shows_the_last_result_and_the_parts_that_never_ran(tmp_path):
     run_parts(commands, record)
     run_parts({"b": [["false"]]}, record)
     assert (tmp_path / PAGE).read_text() == (
-        f"before\n{HEADING}"
-        f"| `a` | passed | 1.0 | `abc` | full | {durations['a']} |\n"
-        f"| `b` | **failed with exit code 1** | 1.0 | `abc` | full | {durations['b']} |\n"
-        "| `c`, `d` | **no recorded run** | | | | |\n"
-        "\nafter\n"
+        f"before\n{START_MARKER}\n\nThese parts ran on 1.0:\n\n{HEADING}\n"
+        f"| `a` | passed | `abc` | full | {durations['a']} |\n"
+        f"| `b` | **failed with exit code 1** | `abc` | full | {durations['b']} |\n"
+        f"\nThese parts have not run on 1.0: `c`, `d`.\n\n{END_MARKER}\nafter\n"
     )
 
 
-def test_manual_shows_the_recorded_results():
+def test_page_shows_the_recorded_results_of_this_version():
     page = (ROOT / PAGE).read_text()
-    assert page == render_page(page, build_parts(), load_results(ROOT))
+    assert page == render_page(page, build_parts(), load_results(ROOT), VERSION), (
+        "run: python -m tests.runner.soak --write-table"
+    )

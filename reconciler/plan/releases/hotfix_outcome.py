@@ -1,4 +1,4 @@
-"""Decide what a commit does to a hotfix: the table in docs/internals/release-rules.md. Pure."""
+"""Decide what a commit does to a hotfix: the table in tests/plan/release-rules.md. Pure."""
 
 from __future__ import annotations
 

@@ -2,8 +2,22 @@
 
 It simulates 5 and 20 nodes, each with 50 allocations, and fails if the messages, bytes or executed
 lines of a phase have grown by more than their limit. Processor time is too noisy for such a limit,
-and is only printed.
-docs/internals/scaling.md explains the figures.
+and is only printed. It takes about 80 s of processor time; CI compares 3 and 9 nodes.
+
+Every deploy submits the whole manifest, as a git push does. Messages and bytes are the totals
+between all nodes. The leader's time includes ticking Raft every 10 ms, which an idle real node does
+not do.
+
+The simulation runs the real Raft, state machine, planner, agent sessions and supervisors, and the
+leader's loops for deploys, healing, draining and membership. A message takes 10 ms, and nothing
+fails. It does not include:
+
+- TLS, gRPC, TCP, disk writes, and Python's garbage collection;
+- containerd, Envoy, DNS, WireGuard, and the pings between nodes;
+- the lists of busy addresses, disk usage and tunnel keys in heartbeats;
+- parsing the manifest, the API, the web UI, and the loops for git, images, certificates, backups
+  and alarms;
+- the effect of processor time on timeouts: simulated time stands still while a node computes.
 """
 
 from __future__ import annotations
