@@ -18,6 +18,7 @@ from reconciler.api.types.sources import SourceRow
 from reconciler.plan.obstacle_json import ObstacleRow
 from reconciler.plan.plan_json import ServicePlan, TaskPlan
 from reconciler.plan.releases.obstacles import GATE_KINDS
+from reconciler.plan.releases.release_advice import RELEASED_KINDS
 from reconciler.ui.action_buttons import ActionButton
 from reconciler.ui.formatting import capitalize_and_add_period, join_names
 from reconciler.ui.waiting_commit_plans import PlanResult, get_next_commit
@@ -48,6 +49,11 @@ class WaitingCommit(msgspec.Struct, frozen=True, kw_only=True):
     warnings: list[str]
     notes: list[str]
     buttons: list[ActionButton]
+
+    @property
+    def is_refused(self) -> bool:
+        """True if neither open gates nor a release would deploy the commit."""
+        return any(item.kind not in (*GATE_KINDS, *RELEASED_KINDS) for item in self.obstacles)
 
 
 def summarize_gates(source: SourceRow) -> list[str]:

@@ -71,6 +71,7 @@ class ScriptedExecutor:
         self.finish = asyncio.Event()
         self.requested_commits: list[str] = []
         self.options = SyncOptions()
+        self.illness = "web is ill"
         self._deploy_tasks: set[asyncio.Task[None]] = set()
 
     async def start(self, source: Source, commit: CommitManifests, options: SyncOptions) -> str:
@@ -119,9 +120,8 @@ class ScriptedExecutor:
         if "slow" in behaviours:
             await self.finish.wait()
         if "ill" in behaviours:
-            await self.ledger.propose_command(
-                c.RollBackDeploy(deploy, DeployFailure(reason="web is ill"))
-            )
+            failure = DeployFailure(reason=self.illness)
+            await self.ledger.propose_command(c.RollBackDeploy(deploy, failure))
             await self.ledger.propose_command(c.EndRollback(deploy, "rolled_back"))
             return
         for command in (

@@ -136,6 +136,16 @@ async def test_push_fails_if_its_deploy_rolls_back(cluster: PushCluster, app: Us
     assert code == 0, output
 
 
+async def test_push_prints_the_whole_of_a_long_reason(cluster: PushCluster, app: UserClone) -> None:
+    await cluster.add_hosted_source("app")
+    cluster.executor.illness = " ".join(f"/var/lib/{number}" for number in range(300))
+    await app.commit(web="ill")
+    code, output = await app.git("push", cluster.url("app"), "main")
+    assert code == 1
+    assert f"was rolled back by {max(cluster.state.deploys)}: {cluster.executor.illness}" in output
+    assert "(see the reason above; the branch was updated, so push a fix)" in output
+
+
 async def test_push_to_a_held_source_fails_unless_it_waits_at_gates(
     cluster: PushCluster, app: UserClone
 ) -> None:

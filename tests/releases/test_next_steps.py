@@ -16,10 +16,17 @@ import pytest
 
 from reconciler.fsm.state_records import ObstacleKind
 from reconciler.plan.releases.obstacle_effects import EFFECTS
-from tests.releases.obstacle_cases import OBSTACLES, blocked_stack, is_deployed
+from reconciler.ui.waiting_commit_plans import PLAN_LIFETIME_S
+from tests.releases.obstacle_cases import (
+    OBSTACLES,
+    Obstacle,
+    add_and_drop_volume,
+    blocked_stack,
+    is_deployed,
+)
 from tests.releases.ordinary_stack import Fault, Stack
 from tests.releases.plain_site import Page, running_plain_site
-from tests.releases.small_stack import commit_all
+from tests.releases.small_stack import commit_all, push
 
 pytestmark = pytest.mark.slow
 
@@ -62,11 +69,15 @@ def push_fix(stack: Stack, _offer: Offer) -> None:
     assert stack.is_serving("web", "v3")
 
 
-def push_printed_line(stack: Stack, offer: Offer) -> None:
+def write_printed_line(stack: Stack, offer: Offer) -> None:
     path = stack.checkout / "db.mill"
     line = offer.text.partition("write: ")[2]
     path.write_text(path.read_text().replace("  env", f"  {line}\n  env"))
     commit_all(stack)
+
+
+def push_printed_line(stack: Stack, offer: Offer) -> None:
+    write_printed_line(stack, offer)
     stack.settle()
     assert stack.is_serving("web", "v2")
     assert list_volumes_of_db(stack)
@@ -197,6 +208,25 @@ def test_offered_step_has_the_promised_result(tmp_path: Path, name: str, way: st
         if way == "command":
             end_cause()
         take_step(stack, 0 if way == "safe" else -1)
+
+
+@pytest.mark.parametrize("way", ["safe", "command"])
+def test_refused_commit_that_waits_for_approval_offers_both_steps(tmp_path: Path, way: str) -> None:
+    causes = (add_and_drop_volume, "git gate prod --approval", push)
+    with blocked_stack(tmp_path, Obstacle("approval", causes, "gated", "")) as stack:
+        offer = read_offer(stack)
+        assert "approve" not in stack.user.open_page("/sources/prod").text.partition("Obstacle")[0]
+        if way == "safe":
+            write_printed_line(stack, offer)
+        else:
+            stack.user.read(offer.steps[1].command)
+        stack.cluster.wait(PLAN_LIFETIME_S)
+        assert not is_deployed(stack)
+        (step,) = read_offer(stack).steps
+        stack.user.read(step.command)
+        stack.settle()
+        assert is_deployed(stack)
+        assert bool(list_volumes_of_db(stack)) == (way == "safe")
 
 
 def test_every_kind_of_obstacle_with_a_command_has_a_case() -> None:

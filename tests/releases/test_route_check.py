@@ -181,4 +181,8 @@ def test_service_rolls_forward_if_its_restored_version_is_no_better(
         stack.settle()
         assert [variable.key for variable in site.state.live_spec("web").env] == ["MODE"]
         assert len(site.list_running()) == 1
+        for text in (stack.user.read("mill alarms"), stack.user.read("mill git show prod")):
+            assert old == "does not start" or "did not start" not in text
+        cause = "did not start" if old == "does not start" else "failed too"
+        assert f"the previous version of web {cause}" in stack.user.read("mill alarms")
         assert site.find_deploy(site.release("v3")).outcome == "deployed"

@@ -81,7 +81,9 @@ def test_backups_precede_the_migration_and_do_not_count_towards_the_deadline(
     apps.add_note("today")
     apps.set_tag("2")
     allocs = apps.get_allocs()
-    assert "backs up volume pages, volume rows" in apps.mill("plan")
+    (line,) = (line for line in apps.mill("plan").splitlines() if "backs up" in line)
+    assert line.endswith("backs up volume pages, volume rows")
+    assert "warning" not in line
     apps.disks.job_s = 100
     apps.change('deadline = "10s"', 'deadline = "1s"')
     apps.change('run = "before"', 'run = "before"; timeout = "1s"')

@@ -505,7 +505,6 @@ class AllocSupervisor:
 MAX_FULL_DISK_ATTEMPTS, FULL_DISK_RETRY_DELAY_S = 8, 0.25
 """The program that filled the disk may take the freed space, until the node has paused it."""
 MAX_TAIL_LINE_CHARS = 1_000
-"""The number of log lines that a failed deploy shows."""
 TAIL_REPORT_INTERVAL_MS = 1_000
 """The minimum interval between reports of an unhealthy container's output. The cause is often
 logged after the first failed probe.

@@ -355,7 +355,7 @@ def find_next_step_for_service(state: State, service: Service) -> NextStep | Non
     if service.stop_reason and declared and live and not live.replicas:
         return NextStep(
             f"{name} is stopped: {service.stop_reason}",
-            "start it again once that reason has ended, or commit `replicas = 0`",
+            "start it again once that reason has ended, or commit replicas = 0",
             f"mill scale {name}={declared.replicas}",
         )
     if source and not _can_discard(state, source, name):
