@@ -19,6 +19,7 @@ judged after its switch.
 | Who gets a name that two owners want? | `preview_names`, `project_names` |
 | Which sources form a pipeline? | `pipelines` |
 | On which node does a replica run? | `placement`, `capacity`, `volumes`, `drain` |
+| What would fit after a node's failure, a drain or a scaling? | `placement_forecasts` |
 | What is reserved or locked? | `resource_reservations` |
 | What is wrong with a placement? | `placement_constraints`, `replica_spread` |
 | In which order are replicas replaced? | `rollout_strategy`, `stop_first`, `worker_order` |

@@ -92,6 +92,7 @@ class NodeForecaster:
     def _move_volumes(
         self, state: State, node: str, pools: Mapping[bool, NodePool]
     ) -> Iterator[tuple[str, str]]:
+        ready = [name for name, other in state.nodes.items() if other.is_schedulable]
         local = (name for name, record in state.volumes.items() if record.node == node)
         for names in sorted({volumes_moving_together(state, name) for name in local}):
             if state.volumes[names[0]].move is not None:
@@ -99,13 +100,15 @@ class NodeForecaster:
             services = services_using_volumes(state, names)
             specs = [spec for name in services if (spec := state.live_spec(name))]
             size = sum(self._used_bytes.get(name, 0) for name in names)
-            free = {other: self._free_bytes.get(other, size) for other in state.nodes}
+            free = {other: self._free_bytes.get(other, size) for other in ready}
             target = find_volume_move_target(state, names, size, free)
-            if isinstance(target, CapacityShortage):
+            if not ready:
+                reason = "no node is ready"
+            elif isinstance(target, CapacityShortage):
                 reason = _get_cause(target)
             else:
-                allowed = (n for n in common_eligible_nodes(state, specs) if free[n] >= size)
-                request = combined_placement_request(names[0], specs, frozenset(allowed))
+                allowed = common_eligible_nodes(state, specs) & {n for n in free if free[n] >= size}
+                request = combined_placement_request(names[0], specs, allowed)
                 reason = _reserve(pools, specs, request, Counter())
             if reason:
                 yield from ((name, reason) for name in services or [f"volume {names[0]}"])
