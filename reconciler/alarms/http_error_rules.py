@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Iterator
 
 from reconciler.alarms.alarm import Alarm, format_name_list, make_alarm
@@ -9,11 +10,13 @@ from reconciler.alarms.inputs import AlarmEvaluationInputs
 from reconciler.fsm.http_errors import HttpErrorEpisode
 from reconciler.fsm.state import State
 from reconciler.language.alarm_kinds import AlarmKind
+from reconciler.plan.http_error_episodes import MINUTE_MS, REFRESH_FACTOR
 from reconciler.plan.needed_services import list_suspected_services
 from reconciler.plan.releases.migrations import (
     list_migration_warnings,
     list_unreleased_migration_deploys,
 )
+from reconciler.plan.service_traffic import ServiceTraffic
 from reconciler.util.containment import contain
 
 
@@ -36,15 +39,16 @@ def evaluate_http_error_alarms(
             if spec is None or not spec.routes or _was_reverted(state, name, episode):
                 continue
             hosts = list(dict.fromkeys(route.host for route in spec.routes))
-            share = f"{episode.errors / episode.requests:.0%}"
+            errors, requests, period = _count_errors(episode, observed.traffic.get(name))
+            share = f"{errors / requests:.0%}"
             paths = f", mostly {format_name_list(list(episode.paths))}" if episode.paths else ""
             samples = observed.http_failed_ms
             yield make_alarm(
                 AlarmKind.ERRORS,
                 name,
                 "now",
-                f"{name} is failing requests: {episode.errors} of {episode.requests} "
-                f"({share}) {'hung or failed' if episode.has_hangs else 'failed'}{paths}",
+                f"{name} is failing requests: {errors} of {requests} "
+                f"({share}) {'hung or failed' if episode.has_hangs else 'failed'}{period}{paths}",
                 since_ms=episode.since_ms,
                 cause=next(
                     (down[other] for other in (name, *spec.depends_on) if other in down), ""
@@ -56,6 +60,25 @@ def evaluate_http_error_alarms(
                 log_source=name,
                 headline=f"{name} is failing {share} of its requests",
             )
+
+
+def _count_errors(
+    episode: HttpErrorEpisode, traffic: ServiceTraffic | None
+) -> tuple[int, int, str]:
+    """Return the failed requests, all requests, and their period unless it is the whole episode.
+
+    The leader's samples are current, but reach back only an hour. A long episode must not hide that
+    its rate has just risen. Without failed samples, as on a new leader, the stored counts remain.
+    """
+    errors, requests = traffic.count_errors(episode.since_ms) if traffic else (0, 0)
+    if traffic is None or not errors:
+        return episode.errors, episode.requests, ""
+    new_errors, new_requests = traffic.count_errors(traffic.until_ms - MINUTE_MS + 1)
+    if new_errors and new_errors * requests >= REFRESH_FACTOR * errors * new_requests:
+        return new_errors, new_requests, " in the last minute"
+    minutes = math.ceil((traffic.until_ms - traffic.since_ms) / MINUTE_MS)
+    is_whole = traffic.since_ms <= episode.since_ms
+    return errors, requests, "" if is_whole else f" in the last {minutes} min"
 
 
 def _advise(state: State, service: str, episode: HttpErrorEpisode, is_recovering: bool) -> str:

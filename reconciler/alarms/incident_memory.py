@@ -41,6 +41,12 @@ class IncidentMemory(msgspec.Struct):
             if now_ms - at_ms <= INCIDENT_WINDOW_MS
         }
 
+    def suspect(self, alarm: Alarm, fault: Alarm) -> None:
+        """Remember a fault as a possible cause, unless the alarm began long before it."""
+        fault_ms = fault.since_ms or self._started_ms[fault.id, fault.severity]
+        if not 0 < alarm.since_ms < fault_ms - INCIDENT_WINDOW_MS:
+            self.suspects[alarm.id] = fault.summary
+
     def join_incident(self, alarm: Alarm, fault: Alarm) -> bool:
         """Count `alarm` as a symptom of `fault` and return True, unless it began long after it.
 

@@ -15,7 +15,7 @@ from reconciler.fsm.state import AllocOrRun, State
 from reconciler.language.alarm_kinds import AlarmKind, get_alarm_traits
 from reconciler.language.spec import TaskSpec, Workload, referenced_resources
 from reconciler.plan.missing_containers import SHUTDOWN_REASON
-from reconciler.plan.needed_services import iter_needed_services
+from reconciler.plan.needed_services import list_suspected_services
 from reconciler.plan.releases.change_history import ClusterChange, list_cluster_changes
 from reconciler.plan.releases.rolled_back import uses_secret
 from reconciler.util.clock import format_rfc3339
@@ -93,7 +93,7 @@ def _list_dependencies(state: State, workloads: Sequence[RunningWorkload]) -> di
     for item in workloads:
         # Only a secret can hide the address of a database that the manifest does not name.
         has_secret = any(used.kind == "secret" for used in referenced_resources(item.spec))
-        specs += iter_needed_services(state, item.spec, item.owner if has_secret else "")
+        specs += list_suspected_services(state, item.spec, item.owner if has_secret else "")
         specs += (
             other.spec
             for other in iter_running_workloads(state)

@@ -65,17 +65,24 @@ def link_to_lower_causes(
         suspect = ""
         root = find_root_cause(alarm, by_id)
         if root.subject != alarm.subject or root.is_planned:
-            memory.suspects[alarm.id] = root.summary
+            memory.suspect(alarm, root)
         if alarm.cause and alarm.kind in (AlarmKind.ERRORS, AlarmKind.DEPLOY):
             hint = "fix its cause first"  # The usual hint blames the release.
         elif not alarm.cause and not alarm.is_planned and alarm.kind in _WORKLOAD_KINDS:
             suspects = (memory.suspects.get(alarm.id), finder.find_repaired_fault(alarm))
             suspect = "; ".join(filter(None, suspects))
-        if suspect:
+        if suspect and not _repeats_failure(state, alarm):
             advice = "if it continues, check its logs" if alarm.kind == AlarmKind.ERRORS else hint
             hint = f"{advice}; it may follow from an earlier fault: {suspect}"
         linked.append(replace(alarm, hint=hint))
     return linked
+
+
+def _repeats_failure(state: State, alarm: Alarm) -> bool:
+    """Return True if a task's last two runs failed alike, which no past fault explains."""
+    runs = (run for run in state.runs.values() if run.name == alarm.subject and run.has_ended)
+    last = sorted(runs, key=lambda run: run.ended_ms)[-2:] if alarm.kind == AlarmKind.TASK else []
+    return len(last) == 2 and last[0].status == "failed" and last[0].reason == last[1].reason
 
 
 def _choose_cause(
@@ -94,7 +101,7 @@ def _choose_cause(
         is_apart = alarm.severity != "soon" and root.subject != alarm.subject
         if is_outage or not is_apart or memory.join_incident(alarm, root):
             return cause.id
-        memory.suspects[alarm.id] = root.summary
+        memory.suspect(alarm, root)
     return ""
 
 

@@ -53,6 +53,11 @@ class ServiceTraffic(NamedTuple):
                 requests += item.requests * overlap_ms / (item.at_ms - item.from_ms)
         return 1000 * requests / (to_ms - from_ms)
 
+    def count_errors(self, since_ms: int) -> tuple[int, int]:
+        """Return the failed requests and all requests of the polls from `since_ms` on."""
+        recent = [item for item in self.samples if item.at_ms >= since_ms]
+        return sum(item.errors for item in recent), sum(item.requests for item in recent)
+
     def has_served_since(self, since_ms: int) -> bool:
         """Return True if the newest poll with requests is recent enough, and one of them passed."""
         newest_ms = max(since_ms, self.samples[-1].at_ms) if self.samples else since_ms

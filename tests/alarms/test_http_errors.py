@@ -6,19 +6,35 @@ import random
 
 import pytest
 
+from reconciler.alarms.inputs import AlarmEvaluationInputs
 from reconciler.alarms.last_change_before_alarm import find_last_change_before_each_alarm
 from reconciler.executor.agent.http_error_counts import RecentResponseCounter
+from tests.alarms.active_alarms import active_alarms
 from tests.alarms.http_error_site import Site
 
 POLLS_PER_MINUTE = 6
 
 
-async def test_numbers_are_updated_once_the_errors_have_doubled() -> None:
+async def test_counts_are_current_after_each_poll_without_a_log_entry() -> None:
     site = Site()
-    await site.serve(good=3, bad=27, polls=3)
-    assert "81 of 90" in site.alarm.summary
-    await site.serve(good=0, bad=30, polls=2 * POLLS_PER_MINUTE)
-    assert "81 of 90" not in site.alarm.summary
+
+    def read_summary() -> str:
+        observed = AlarmEvaluationInputs(traffic=site.recorder.traffic)
+        return active_alarms(site.cluster, observed)["errors:web"].summary
+
+    await site.serve(good=30)
+    await site.serve(good=27, bad=3, polls=2 * POLLS_PER_MINUTE)
+    writes = len(site.writes)
+    for polls in range(13, 16):
+        await site.serve(good=27, bad=3)
+        assert f": {3 * polls} of {30 * polls} (10%) failed, " in read_summary()
+    assert len(site.writes) == writes
+    await site.serve(bad=30, polls=POLLS_PER_MINUTE)
+    assert "180 of 180 (100%) failed in the last minute" in read_summary()
+    site.change_leader()
+    assert read_summary() == site.alarm.summary
+    await site.serve(bad=30, polls=POLLS_PER_MINUTE + 1)
+    assert "180 of 180 (100%) failed in the last 1 min" in read_summary()
 
 
 async def test_errors_without_watch_errors_raise_alarm_with_last_change() -> None:

@@ -309,3 +309,21 @@ async def test_errors_name_a_repaired_fault_beside_their_last_cause(shop: Shop) 
     shop.cluster.submit(c.RecordDrift("net.ipv4.ip_forward", "node-1", "it was disabled"))
     shop.reports.clear()
     assert all(text in shop.alarms["errors:web"].hint for text in ("Read-only", "ip_forward"))
+
+
+@pytest.mark.parametrize(
+    ("exit_codes", "earlier_s", "is_suspected"),
+    [([0, 3], 0, True), ([3, 3], 0, False), ([3], 600, False)],
+)
+async def test_task_suspects_a_past_fault_only_if_it_began_to_fail_with_it(
+    shop: Shop, exit_codes: list[int], earlier_s: int, is_suspected: bool
+) -> None:
+    deploy_task(shop.cluster, TASK)
+    for exit_code in exit_codes:
+        end_run(shop.cluster, start_run(shop.cluster, TASK), exit_code)
+    await shop.run(earlier_s)
+    shop.change_leader()
+    shop.reports["node-1"] = FAULTS["edge:{}"]
+    await shop.run(10)
+    shop.reports.clear()
+    assert ("an earlier fault" in shop.alarms[f"task:{TASK.name}"].hint) == is_suspected
