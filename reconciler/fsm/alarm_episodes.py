@@ -1,4 +1,4 @@
-"""The stored record of an alarm that affected production."""
+"""The stored records of an alarm that affected production, and of a silence."""
 
 from __future__ import annotations
 
@@ -13,3 +13,10 @@ class AlarmEpisode(ImmutableRecord, frozen=True, kw_only=True, since=12):
     headline: str
     since_ms: int
     ended_ms: int = 0
+
+
+class SilenceNote(ImmutableRecord, frozen=True):
+    """Who silenced an alarm, and why."""
+
+    by: str
+    reason: str

@@ -60,6 +60,14 @@ def silence_alarm(state: State, command: c.SilenceAlarm) -> State:
     Expired silences are dropped.
     """
     silences = {name: until for name, until in state.silences.items() if until > state.time_ms}
+    notes = {
+        name: note
+        for name, note in state.silence_notes.items()
+        if name in silences and name != command.name
+    }
+    if command.note and command.for_ms:
+        notes[command.name] = command.note
+    state = replace(state, silence_notes=notes)
     if not command.for_ms:
         if command.name not in silences:
             raise CommandRejectedError(

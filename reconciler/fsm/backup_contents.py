@@ -14,6 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from reconciler.errors import Unprocessable
+from reconciler.fsm.alarm_episodes import SilenceNote
 from reconciler.fsm.apply_images import _without_tag
 from reconciler.fsm.cluster_file import AppliedClusterFile
 from reconciler.fsm.declared_secrets import is_generated_for_preview
@@ -136,6 +137,7 @@ class BackupContents(VersionedStruct, frozen=True, kw_only=True, rename={"ui_set
     deploys: dict[str, Deploy] = added_in_format(12, {})
     backup_writer: tuple[str, ...] = ignorable_by_older_nodes(())
     new_defaults_ms: int = ignorable_by_older_nodes(0)
+    silence_notes: dict[str, SilenceNote] = ignorable_by_older_nodes({})
 
 
 class Carried(NamedTuple):
@@ -472,6 +474,17 @@ STATE_FIELDS: dict[str, Carried | Dropped] = {
         lambda state, backup: backup.silences | state.silences,
         since=10,
         description="silences",
+    ),
+    "silence_notes": Carried(
+        lambda state: state.silence_notes,
+        lambda state, backup: (
+            {
+                name: note
+                for name, note in backup.silence_notes.items()
+                if name not in state.silences
+            }
+            | state.silence_notes
+        ),
     ),
     "log_exports": Carried(
         lambda state: _without_previews(state, state.log_exports),

@@ -72,6 +72,8 @@ class ActionButton(msgspec.Struct, frozen=True, kw_only=True):
     It is None only if `path` has all that the form names."""
     changes: tuple[tuple[str, str, str], ...] = ()
     number: int | None = None
+    duration: str = ""
+    """The initial value of an input for a duration."""
     confirmation_text: str = ""
     asks_reason: bool = False
     is_primary: bool = False
@@ -89,6 +91,7 @@ class ActionButton(msgspec.Struct, frozen=True, kw_only=True):
             "typed": self.confirmation_text,
             "hold": "1" if self.holdable_source else "0",
             "replicas": str(self.number or 0),
+            "duration": self.duration,
             **({} if self.expected is None else {"expected": self.expected}),
         }
         call = build_form_call(unquote(self.path), fields)

@@ -49,6 +49,8 @@ class AlarmCard(msgspec.Struct, frozen=True, kw_only=True):
     subjects: tuple[str, ...] = ()
     icon: str = "bad"
     needs_decision: bool = False
+    rows: tuple[AlarmRow, ...] = ()
+    """The cause, and then its symptoms."""
     is_hold: bool = False
     """The alarm is about a held source, which the home page shows above any deploy."""
 
@@ -72,7 +74,7 @@ def _build_alarm_card(
 ) -> AlarmCard:
     traits = get_alarm_traits(root.kind)
     deploy = _find_related_deploy(state, root)
-    link = traits.page.format(root.subject), "View details"
+    link = traits.page.format(root.subject.partition(":")[0]), "View details"
     if root.kind == AlarmKind.HOTFIX and any(task.name == root.subject for task in state.tasks):
         link = f"/tasks/{root.subject}", "View details"
     effects = " ".join(_as_sentence(alarm.what, alarm) for alarm in symptoms[:MAX_SYMPTOMS])
@@ -83,9 +85,11 @@ def _build_alarm_card(
     description = traits.command_description
     if intro == "Logs:" and not command.startswith("mill logs"):
         intro = "Suggested command:"
-    author, commit, change = (
-        (deploy.author, deploy.commit, deploy.summary) if deploy else ("", "", "")
-    )
+    author = commit = change = ""
+    if deploy and (root.deploy or not traits.concerns_revision):
+        author = deploy.author
+        commit = deploy.commit
+        change = deploy.summary
     if deploy and root.deploy:
         link = f"/deploys/{deploy.id}", "View deploy"
     elif root.last_change and root.since:
@@ -113,6 +117,7 @@ def _build_alarm_card(
         icon="intentional" if traits.is_intentional else "bad" if rank <= RANK_FAILURE else "warn",
         needs_decision=root.kind == AlarmKind.APPROVAL,
         is_hold=bool(source and source.hold),
+        rows=(root, *symptoms),
         impact=root.who,
         next_step=capitalize_and_add_period(root.hint) if root.hint else "Check the details.",
         author=author,

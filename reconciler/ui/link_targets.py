@@ -8,6 +8,7 @@ from urllib.parse import parse_qsl, urlencode
 PAGE_SECTIONS = frozenset(
     {
         "",
+        "alarms",
         "services",
         "deploys",
         "sources",

@@ -33,6 +33,7 @@ from reconciler.util.sizes import format_approximate_size
 from reconciler.util.terminal_styles import strip_styles
 
 NAVIGATION_PAGES = (
+    "Alarms",
     "Services",
     "Deploys",
     "Sources",
@@ -59,6 +60,7 @@ templates.filters.update(
     volume_status=classify_volume,
     protection=describe_protection,
     run_icon=formatting.get_run_icon,
+    anchor=formatting.make_anchor,
     badges=pipelines.list_badges,
     repository_name=formatting.repository_name,
     capitalized=formatting.capitalize,
@@ -131,7 +133,7 @@ def render_page(
         holds = (card for card in cards if card.is_hold and card.environment in ("", environment))
         worst = next(holds, None)
     shows_worst = (
-        not section
+        section in ("", "alarms")
         or (worst is not None and worst.link[0].partition("#")[0] == path)
         or (isinstance(page, ServicePage) and worst in page.related_alarms)
     )

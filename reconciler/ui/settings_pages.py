@@ -2,23 +2,19 @@
 
 from __future__ import annotations
 
-import shlex
-from urllib.parse import quote
-
 import msgspec
 
 from reconciler.api.calls.alarms import ListAlarms
 from reconciler.api.calls.secrets import ListSecrets
 from reconciler.api.calls.tokens import ListTokens
 from reconciler.api.calls.web_ui import ShowUiSettings
-from reconciler.api.types.alarms import AlarmReceiverRow, AlarmRow
+from reconciler.api.types.alarms import AlarmReceiverRow
 from reconciler.api.types.rows import SecretListEntry
 from reconciler.api.types.tokens import AccessRuleRow, TokenRow
 from reconciler.ui.action_buttons import ActionButton
 from reconciler.ui.api_client import ApiResponseError, InProcessApiClient
 from reconciler.ui.change_list import ChangeView, list_change_views
 from reconciler.ui.cluster_snapshot import ClusterSnapshot
-from reconciler.ui.form_actions import SILENCE_DURATION
 from reconciler.ui.formatting import seconds_between
 from reconciler.ui.page import Page
 
@@ -71,7 +67,7 @@ async def load_tokens(api: InProcessApiClient, state: ClusterSnapshot) -> Tokens
                 is_expired=seconds_between(token.expires_at, state.now) >= 0
                 if token.expires_at
                 else False,
-                buttons=[_revoke_action(token)],
+                buttons=[_revoke_action(token, is_own=token.id == state.user.id)],
             )
             for token in reversed(tokens)
         ],
@@ -79,7 +75,7 @@ async def load_tokens(api: InProcessApiClient, state: ClusterSnapshot) -> Tokens
     )
 
 
-def _revoke_action(token: TokenRow) -> ActionButton:
+def _revoke_action(token: TokenRow, *, is_own: bool) -> ActionButton:
     ident = token.id
     return ActionButton(
         name="Revoke",
@@ -90,54 +86,18 @@ def _revoke_action(token: TokenRow) -> ActionButton:
         command=f"mill token revoke {ident}",
         steps=(
             "The token stops working at once, on every node, and its sessions end.",
+            *(["This is your own token, so you are logged out."] if is_own else []),
             "This cannot be undone.",
         ),
     )
 
 
 class NotificationsPage(Page, frozen=True, kw_only=True):
-    """The alarm receivers, and the active alarms with the buttons that silence them."""
+    """The alarm receivers."""
 
     template = "notifications.html"
     receivers: tuple[AlarmReceiverRow, ...]
-    active: list[tuple[AlarmRow, list[ActionButton]]]
 
 
 async def load_notifications(api: InProcessApiClient) -> NotificationsPage:
-    response = await api.call(ListAlarms())
-    # An id with a slash does not fit in one segment of the form's path.
-    return NotificationsPage(
-        receivers=response.receivers,
-        active=[
-            (alarm, [] if "/" in alarm.id else [_silence_action(alarm)])
-            for alarm in response.alarms
-        ],
-    )
-
-
-def _silence_action(alarm: AlarmRow) -> ActionButton:
-    path = f"/settings/notifications/{quote(alarm.id, safe=':')}"
-    command = f"mill alarms silence {shlex.quote(alarm.id)}"
-    if alarm.silenced_until:
-        return ActionButton(
-            name="End silence",
-            submit_label="End silence",
-            path=f"{path}/unsilence",
-            expected=None,
-            command=f"{command} --off",
-            steps=(
-                "Notifications for this alarm resume, unless its whole kind or subject "
-                "is silenced too.",
-            ),
-        )
-    return ActionButton(
-        name="Silence",
-        submit_label=f"Silence for {SILENCE_DURATION}",
-        path=f"{path}/silence",
-        expected=None,
-        command=f"{command} --for {SILENCE_DURATION}",
-        steps=(
-            f"No notifications are sent for this alarm for {SILENCE_DURATION}.",
-            "It stays in the list of active alarms.",
-        ),
-    )
+    return NotificationsPage(receivers=(await api.call(ListAlarms())).receivers)

@@ -21,4 +21,4 @@ def test_kind_of_a_newer_server_is_decoded_and_has_neutral_traits() -> None:
     row = msgspec.convert({**fields, "kind": "future", "severity": "now"}, AlarmRow)
     traits = get_alarm_traits(row.kind)
     assert (traits.is_intentional, traits.in_doctor) == (False, False)
-    assert traits.page == "/settings/notifications"
+    assert traits.page == "/alarms"

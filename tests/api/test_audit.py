@@ -218,3 +218,11 @@ async def test_records_of_a_token_have_its_owner_and_its_id(two_nodes: ApiTestCl
     for name in ("ci", ident):
         records = (await follower.get("/v1/audit", params={"name": name})).json()["calls"]
         assert [(row["name"], row["detail"]) for row in records] == [("ci", ident), (ident, "ci")]
+
+
+async def test_end_of_a_silence_has_its_own_words(two_nodes: ApiTestCluster) -> None:
+    name = "route:rt:rt.example.com/"
+    for duration in ("1h", "0"):
+        await two_nodes.client(1).put(f"/v1/alarms/{name}/silence", json={"for": duration})
+    records = await fetch_audit_records(two_nodes, 1, name=name)
+    assert [row["what"] for row in records] == ["Silence an alarm", "End a silence"]

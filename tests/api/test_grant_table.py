@@ -228,13 +228,13 @@ FORMS = {
     "/volumes/data/restore": "never",
     "/volumes/data/forget": "never",
     "/settings/tokens/data/revoke": "never",
-    "/settings/notifications/disk/silence": "never",
-    "/settings/notifications/disk/unsilence": "never",
+    "/alarms/disk/silence": "never",
+    "/alarms/disk/unsilence": "never",
 }
 PAGES = """
     / /services /services/{web} /services/{web}/manifest /deploys /deploys/{deploy} /sources
     /sources/{source} /nodes /nodes/node-1 /volumes /tasks /tasks/{job} /routes /logs /events /audit
-    /settings /settings/secrets /settings/tokens /settings/notifications
+    /alarms /settings /settings/secrets /settings/tokens /settings/notifications
 """
 """Every page looks to a grant as it does to a project's token, apart from its buttons."""
 SESSION_PATHS = "login logout you in sign-in signed-in stream follow"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from reconciler.fsm import commands as c
+from reconciler.fsm.alarm_episodes import SilenceNote
 from reconciler.fsm.apply_alarms import MAX_SENT_NOTIFICATIONS
 from reconciler.fsm.apply_secrets import map_non_container_secret_users
 from reconciler.fsm.state_records import AlarmChange, DeployTrigger, SentNotification
@@ -58,3 +59,12 @@ def test_silence_expires_and_ending_a_missing_silence_is_rejected() -> None:
     machine.now_ms += 60_000
     assert not machine.submit(c.SilenceAlarm("api", 1_000))
     assert set(machine.state.silences) == {"api"}
+
+
+def test_silence_from_an_older_leader_does_not_inherit_the_previous_author() -> None:
+    machine = make_cluster()
+    note = SilenceNote("ada", "known")
+    for name in ("web", "api"):
+        assert not machine.submit(c.SilenceAlarm(name, 60_000, note))
+    assert not machine.submit(c.SilenceAlarm("web", 60_000))
+    assert machine.state.silence_notes == {"api": note}

@@ -59,6 +59,7 @@ IGNORED_FACTS = (
     "unexplained_stop",
     "is_unexplained",
     "ended_sessions",
+    "silence_notes",
     "redirects_to_https",
     "stage",
 )
@@ -294,11 +295,15 @@ def test_release_of_an_earlier_commit_keeps_the_way_back(tmp_path: Path) -> None
     assert replay_in_release(tmp_path, LAST_RELEASE_COMMIT, stack.cluster, state) == []
 
 
-def test_logout_keeps_the_way_back(tmp_path: Path) -> None:
+def test_logout_and_silences_keep_the_way_back(tmp_path: Path) -> None:
     with running_stack(tmp_path) as stack:
+        for arguments in ("web --reason known", "backup", "backup --off"):
+            stack.user.read(f"mill alarms silence {arguments}")
         stack.user.log_out()
         state = stack.cluster.processes[stack.cluster.log.leader].node.ledger.state
     assert state.ended_sessions
+    assert state.silence_notes["web"].reason == "known"
+    assert state.format <= WAY_BACK_FORMAT
     assert replay_in_release(tmp_path, LAST_RELEASE_COMMIT, stack.cluster, state) == []
 
 

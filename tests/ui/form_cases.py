@@ -258,12 +258,12 @@ class FormCluster:
                 lambda s: not s.tasks["prune-photos"].pause,
             ),
             FormCase(
-                "/settings/notifications/node:node-3/silence",
+                "/alarms/node:node-3/silence",
                 DEPLOY,
                 lambda s: "node:node-3" in s.silences,
             ),
             FormCase(
-                "/settings/notifications/source:shop/unsilence",
+                "/alarms/source:shop/unsilence",
                 DEPLOY,
                 lambda s: "source:shop" not in s.silences,
             ),

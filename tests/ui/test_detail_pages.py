@@ -266,19 +266,20 @@ async def test_notifications_page_lists_receivers_and_silences_by_role(
     assert "No notifications are sent." in await read_main(deployer, path)
     await add_receiver(sample)
     await sample.fail_node("node-3")
-    silence = f"{path}/node:node-3/silence"
+    silence, form = "/alarms/node:node-3/silence", {"expected": "node:node-3", "duration": "1h"}
     for token in ({"role": "read"}, {"role": "deploy", "services": ["site"]}):
         client = await sign_in(sample.cluster, **token)
         page = await read_main(client, path)
         assert "<b>ops</b> slack" in page
         assert SECRET_VALUE not in page
-        assert silence not in page
-        assert (await client.post(silence)).status_code == 403
-    assert silence in await read_main(deployer, path)
-    await deployer.post(silence)
-    assert "Silenced" in await read_main(deployer, path)
-    await deployer.post(f"{path}/node:node-3/unsilence")
-    assert "Silenced" not in await read_main(deployer, path)
+        assert silence not in await read_main(client, "/alarms")
+        assert (await client.post(silence, data=form)).status_code == 403
+    assert silence in await read_main(deployer, "/alarms")
+    for duration, status in (("0", 404), ("31d", 422), ("soon", 404), ("1h", 303)):
+        assert "Silenced" not in await read_main(deployer, "/alarms")
+        response = await deployer.post(silence, data=form | {"duration": duration})
+        assert response.status_code == status
+    assert "Silenced" in await read_main(deployer, "/alarms")
 
 
 @pytest.mark.slow

@@ -71,6 +71,7 @@ async def test_every_page_renders_responses_of_another_release(
         cluster.nodes[0].sources.commits[FIRST] = b"service added"
         client, pages = await sign_in(cluster), {}
         for path in (
+            "/alarms",
             *("/", "/services", "/services/site", "/services/site/manifest", "/sources"),
             *("/deploys", f"/deploys/{deploy}", "/nodes", "/nodes/node-1", "/volumes", "/tasks"),
             *("/routes", "/logs", "/events?at=30", "/settings/tokens", "/settings/notifications"),

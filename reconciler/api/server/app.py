@@ -723,6 +723,8 @@ class PathRouter:
         if fixed is not None:
             return fixed, {}
         segments = tuple(path.split("/"))
+        if path.startswith("/v1/alarms/") and len(segments) > 5:  # an alarm's ID may have slashes
+            segments = (*segments[:3], "/".join(segments[3:-1]), segments[-1])
         for route in self._parameterized_routes.get(_bucket_key(segments), ()):
             path_params = _match_path_params(route.segments, segments)
             if path_params is not None:

@@ -12,11 +12,11 @@ from reconciler.cli.api_requests import send_call, send_call_and_print_result
 from reconciler.cli.commands.status import has_critical_or_error_alarm
 from reconciler.cli.deploy_formatting import format_cluster_change
 from reconciler.cli.options import MillGroup, pass_settings, reject_options
-from reconciler.cli.output import format_age, print_result, sanitize_line
+from reconciler.cli.output import format_age, print_result, sanitize_line, warn
 from reconciler.cli.settings import CliSettings
 
 if TYPE_CHECKING:
-    from reconciler.api.types.alarms import AlarmList, AlarmRow, SilenceAlarmResponse
+    from reconciler.api.types.alarms import AlarmList, AlarmRow, SilenceAlarmResponse, SilenceRow
 
 
 @click.group("alarms", cls=MillGroup, invoke_without_command=True)
@@ -29,7 +29,8 @@ if TYPE_CHECKING:
 def list_alarms(context: click.Context, check: bool) -> None:
     """List active alarms.
 
-    Shows each problem with its start, its impact and a suggested fix, most severe first.
+    Shows each problem with its start, its impact and a suggested fix, most severe first, and then
+    the silences.
 
     Examples:
       mill alarms
@@ -54,31 +55,32 @@ def list_alarms(context: click.Context, check: bool) -> None:
     help="Length of the silence, such as 30m or 2d",
 )
 @click.option("--off", is_flag=True, help="End the silence now")
+@click.option("--reason", default="", metavar="TEXT", help="Reason, shown with the silence")
 @pass_settings
-def silence_alarm(settings: CliSettings, name: str, lasts: str, off: bool) -> None:
+def silence_alarm(settings: CliSettings, name: str, lasts: str, off: bool, reason: str) -> None:
     """Mute an alarm's notifications for a while.
 
     Arguments:
       NAME: Alarm ID from `mill alarms -q` (service:web), a kind (backup), or a subject (web)
 
     Examples:
-      mill alarms silence service:web --for 30m
+      mill alarms silence service:web --for 30m --reason 'fix is building'
       mill alarms silence service:web --off
     """
 
     if off:
         reject_options("lasts", beside="--off")
+    settings.why = reason or settings.why
 
     def format_result(response: SilenceAlarmResponse) -> str:
         if response.until is None:
-            return f"{sanitize_line(name)}: notifications resumed"
+            return f"{sanitize_line(name)}: silence ended"
         return f"{sanitize_line(name)}: notifications silenced until {response.until}"
 
-    send_call_and_print_result(
-        settings,
-        SilenceAlarm(name, SilenceAlarmRequest("0" if off else lasts)),
-        format_result,
-    )
+    call = SilenceAlarm(name, SilenceAlarmRequest("0" if off else lasts))
+    response = send_call_and_print_result(settings, call, format_result)
+    for text in response.warnings or ():
+        warn(text, settings)
 
 
 @list_alarms.command("test")
@@ -111,9 +113,15 @@ def send_test_notification(settings: CliSettings, name: str) -> int:
 def _format_alarms(response: AlarmList, settings: CliSettings) -> list[str]:
     if settings.quiet:
         return [sanitize_line(row.id) for row in response.alarms]
-    if not response.alarms:
-        return ["  no active alarms"]
-    return [line for row in response.alarms for line in _format_alarm(row)]
+    lines = [line for row in response.alarms for line in _format_alarm(row)]
+    silences = [f"  {_format_silence(row)}" for row in response.silences]
+    return [*(lines or ["  no active alarms"]), *(["", "silences:"] if silences else []), *silences]
+
+
+def _format_silence(row: SilenceRow) -> str:
+    by = f", by {row.by}" if row.by else ""
+    reason = f": {row.reason}" if row.reason else ""
+    return sanitize_line(f"{row.name} until {row.until}{by}{reason}")
 
 
 def _format_alarm(row: AlarmRow) -> list[str]:

@@ -138,7 +138,7 @@ function applyFilter() {
 
 document.addEventListener("input", event => {
   if (event.target.dataset.filter) applyFilter();
-  if ("line" in event.target.dataset) event.target.form.querySelector("code span").textContent = event.target.value;
+  if ("line" in event.target.dataset) event.target.form.querySelector("code span").textContent = event.target.value.replaceAll(" ", "");
   if (event.target.dataset.option) { // the shell needs its quotes
     const reason = event.target.value.trim().replaceAll("'", "'\\''");
     event.target.form.querySelector("code i").textContent = reason && ` ${event.target.dataset.option} '${reason}'`;

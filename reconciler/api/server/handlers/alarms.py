@@ -3,16 +3,23 @@
 from __future__ import annotations
 
 import re
+from shlex import quote
 
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from reconciler.alarms.due_notifications import is_alarm_silenced
 from reconciler.api.calls import alarms as calls
 from reconciler.api.server import responses
 from reconciler.api.server.bind import bind
 from reconciler.api.server.endpoint_definitions import RequestContext, require_leader_only_component
 from reconciler.api.server.views.alarm_logs import read_alarm_log_lines
-from reconciler.api.server.views.alarms import build_alarm_rows, compute_active_alarms
+from reconciler.api.server.views.alarms import (
+    build_alarm_rows,
+    build_silence_rows,
+    compute_active_alarms,
+    select_silences,
+)
 from reconciler.api.types.alarms import (
     AlarmEpisodeRow,
     AlarmHistory,
@@ -21,11 +28,14 @@ from reconciler.api.types.alarms import (
     SilenceAlarmResponse,
     TestNotificationResponse,
 )
-from reconciler.errors import Unprocessable
+from reconciler.errors import Conflict, Unprocessable
+from reconciler.fsm.alarm_episodes import SilenceNote
 from reconciler.fsm.commands import SilenceAlarm
 from reconciler.language.shared_limits_and_parsers import MAX_DURATION_MS, parse_duration_ms
 
 _ALARM_NAME_RE = re.compile(r"[\w.:@* /-]{1,300}")
+"""Catches typing mistakes. The ID of an active alarm is valid with any characters."""
+MAX_REASON_CHARS = 200
 
 
 async def list_alarms(ctx: RequestContext, _call: calls.ListAlarms) -> AlarmList:
@@ -38,6 +48,7 @@ async def list_alarms(ctx: RequestContext, _call: calls.ListAlarms) -> AlarmList
         index=state.index,
         stale=responses.stale_read_response_field(ctx),
         alarms=tuple(replace(row, log=lines.get(row.id, UNSET)) for row in rows),
+        silences=build_silence_rows(ctx),
         receivers=tuple(
             AlarmReceiverRow(
                 name=name,
@@ -83,16 +94,33 @@ async def silence_alarm(ctx: RequestContext, call: calls.SilenceAlarm) -> Silenc
             f"invalid duration {body.lasts[:40]!r}",
             hint="use a duration such as 2h, at most 30d, or 0 to end a silence",
         )
-    if not _ALARM_NAME_RE.fullmatch(name):
+    state = ctx.local_cluster_state
+    alarms = [
+        alarm
+        for alarm in compute_active_alarms(state, ctx.server_dependencies)
+        if is_alarm_silenced(alarm, frozenset([name]))
+    ]
+    if not (_ALARM_NAME_RE.fullmatch(name) or alarms or name in state.silences):
         raise Unprocessable(
             f"invalid alarm name {name[:40]!r}", hint="list the names with: mill alarms -q"
         )
-    await ctx.server_dependencies.ledger.propose_command(SilenceAlarm(name, silence_ms))
+    silences = build_silence_rows(ctx)
+    others = [
+        f"{alarm.id} stays silenced; to end that, run: mill alarms silence {quote(row.name)} --off"
+        for alarm in alarms
+        for row in select_silences(silences, alarm)
+        if row.name != name and not silence_ms
+    ]
+    if others and not any(row.name == name for row in silences):
+        raise Conflict(f"cannot end the silence: none has the name {name}", hint=others[0])
+    note = SilenceNote(ctx.caller_name, (body.reason or ctx.why)[:MAX_REASON_CHARS])
+    await ctx.server_dependencies.ledger.propose_command(SilenceAlarm(name, silence_ms, note))
     state = ctx.local_cluster_state
     return SilenceAlarmResponse(
         index=state.index,
         name=name,
         until=responses.format_optional_timestamp(state.silences.get(name)),
+        warnings=tuple(others) or UNSET,
     )
 
 

@@ -8,6 +8,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from reconciler.alarms.alarm import Alarm
+from reconciler.alarms.due_notifications import is_alarm_silenced
 from reconciler.alarms.inputs import AlarmEvaluationInputs
 from reconciler.alarms.last_change_before_alarm import find_last_change_before_each_alarm
 from reconciler.alarms.rules import evaluate_alarms
@@ -17,7 +18,8 @@ from reconciler.api.server import responses
 from reconciler.api.server.endpoint_definitions import RequestContext
 from reconciler.api.server.server_dependencies import ApiServerDependencies
 from reconciler.api.server.views.changes import build_change_row
-from reconciler.api.types.alarms import AlarmRow
+from reconciler.api.types.alarms import AlarmRow, SilenceRow
+from reconciler.fsm.alarm_episodes import SilenceNote
 from reconciler.fsm.state import State
 from reconciler.util.containment import list_contained
 
@@ -72,6 +74,7 @@ def build_alarm_rows(active_alarms: tuple[Alarm, ...], ctx: RequestContext) -> t
             "section", "changes", lambda: find_last_change_before_each_alarm(state, alarms).items()
         )
     )
+    all_silences = build_silence_rows(ctx)
     rows = (
         AlarmRow(
             id=active.id,
@@ -89,9 +92,11 @@ def build_alarm_rows(active_alarms: tuple[Alarm, ...], ctx: RequestContext) -> t
             if active.status_lines[:1] == (active.summary,) and active.status_lines[1:]
             else UNSET,
             last_change=build_change_row(changes[active.id]) if active.id in changes else UNSET,
-            silenced_until=_silenced_until(ctx, active.id, active.kind, active.subject) or UNSET,
+            silenced_until=max((row.until for row in silences), default=UNSET),
+            silences=silences or UNSET,
         )
         for active in alarms
+        for silences in (select_silences(all_silences, active),)
     )
     return tuple(_add_impact(row, impacts[row.id]) if row.id in impacts else row for row in rows)
 
@@ -107,7 +112,17 @@ def _add_impact(row: AlarmRow, impact: UserImpact) -> AlarmRow:
     )
 
 
-def _silenced_until(ctx: RequestContext, *names: str) -> str:
+def build_silence_rows(ctx: RequestContext) -> tuple[SilenceRow, ...]:
+    """Return the silences that have not ended, by name."""
+    state = ctx.local_cluster_state
     now_ms = ctx.server_dependencies.clock.wall_ms()
-    until = max(ctx.local_cluster_state.silences.get(name, 0) for name in names)
-    return responses.format_rfc3339(until) if until > now_ms else ""
+    return tuple(
+        SilenceRow(name=name, until=responses.format_rfc3339(until), by=note.by, reason=note.reason)
+        for name, until in sorted(state.silences.items())
+        if until > now_ms
+        for note in (state.silence_notes.get(name, SilenceNote("", "")),)
+    )
+
+
+def select_silences(silences: Iterable[SilenceRow], alarm: Alarm) -> tuple[SilenceRow, ...]:
+    return tuple(row for row in silences if is_alarm_silenced(alarm, frozenset([row.name])))
