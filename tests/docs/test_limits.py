@@ -11,7 +11,7 @@ import pytest
 from reconciler.alarms import due_notifications
 from reconciler.api.calls import logs
 from reconciler.edge.envoy import supervisor, upstreams
-from reconciler.executor.agent import alloc_supervisor, replaced_logs
+from reconciler.executor.agent import alloc_supervisor, log_masking, replaced_logs
 from reconciler.executor.agent.backups import cluster_backups, file_backups
 from reconciler.executor.agent.backups import lineage as backup_lineage
 from reconciler.executor.builds import sandbox
@@ -23,7 +23,7 @@ from reconciler.fsm.state_records import PreviewSettings, Source
 from reconciler.git.reader import repository_poller
 from reconciler.git.sources import release_gate_decisions
 from reconciler.language import log_export_block, preview_rewriting, secret_blocks
-from reconciler.language.spec import JOB_STOP_TIMEOUT_MS
+from reconciler.language.spec import DEFAULT_STOP_TIMEOUT_MS, JOB_STOP_TIMEOUT_MS
 from reconciler.log_export import exporter
 from reconciler.node import local_restarts
 from reconciler.plan import lingering, resource_reservations
@@ -66,6 +66,8 @@ PHRASES_BY_PAGE = {
     ],
     "reference/defaults": [
         f"for up to {lingering.MAX_REQUEST_MS // 1000} seconds after the switch",
+        f"but for {DEFAULT_STOP_TIMEOUT_MS // 1000} in a rollback or a `rolling` update",
+        f"of {log_masking.MIN_MASKED_CHARS} or more characters",
         f"without a route {JOB_STOP_TIMEOUT_MS // 1000} seconds",
     ],
     "reference/gates": [

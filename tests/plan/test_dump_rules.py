@@ -1,5 +1,5 @@
 """Truth tables for "If a deploy waits for a backup or a restore" in `backups.md`, and
-"Upgrades with data" in `release-rules.md`.
+"Backups" and "Upgrades with data" in `release-rules.md`.
 """
 
 import pytest

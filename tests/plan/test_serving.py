@@ -1,7 +1,7 @@
 """Truth tables for `plan/serving.py`. Each row changes one fact that alone decides the result.
 
-The expected values are those of "Unhealthy replicas" in `health-checks.md`, of "If a service has no
-healthy replica" in `monitoring.md`, and of "Watches" in `release-rules.md`.
+The expected values are those of "If a service has no healthy replica" in `monitoring.md`, and of
+"Traffic to unhealthy replicas" and "Watches" in `release-rules.md`.
 """
 
 import pytest
