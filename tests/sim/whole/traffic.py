@@ -67,8 +67,10 @@ class SimTraffic:
         """Fail the run if `deploy` was rolled back for HTTP errors that it never returned."""
         if deploy.failure is None or "HTTP 5xx" not in deploy.failure.reason:
             return
-        change = deploy.find_service_change("web")
-        allocations = self._world.cluster_invariants.newest.allocations.values()
+        state = self._world.cluster_invariants.newest
+        # An heir is rolled back together with the deploy whose watch it has taken over.
+        change = state.deploys[deploy.inherited.get("web", deploy.id)].find_service_change("web")
+        allocations = state.allocations.values()
         if change is None or not any(
             alloc.id in self._failed_allocs and alloc.revision == change.to_revision
             for alloc in allocations
