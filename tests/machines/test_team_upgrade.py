@@ -42,11 +42,13 @@ LOGIN, DB_PASSWORD = "team:correct-horse", "the-password-of-the-database"
 WEB = """
 service "web" {
   image = "REG/web:TAG"; port = 3000; replicas = 2
+  health { command = ["/server", "fetch", "api", "3000", "/"] }
   route "shop.example.com" { }
   route "shop.example.com" { path = "/admin"; auth = "team" }
 }
 """
 SHOP = f"""{WEB}
+service "api" {{ image = "REG/api:TAG"; port = 3000; cpu = 0.1; memory = "64M" }}
 service "cache" {{ image = "REG/redis:TAG"; port = 6379; tmpfs = ["/data"] }}
 service "media" {{
   image = "REG/web:v1"; port = 3000
@@ -71,6 +73,15 @@ service "player" {
   route "tv.example.com" { }
   route "tv.example.com" { path = "/admin"; auth = "team" }
   route "tv.example.org" { }
+  route "tv.example.org" { path = "/admin" }
+}
+service "feeds" {
+  image = "REG/api:TAG"; port = 3000; cpu = 0.1; memory = "64M"; depends_on = ["db"]
+  route "feeds.example.com" { }
+}
+service "handbook" {
+  image = "REG/web:v1"; port = 3000; cpu = 0.1; memory = "64M"
+  route "handbook.example.com" { tls_secret = "handbook" }
 }
 """.replace(
     "SCRIPT",
@@ -94,7 +105,9 @@ PREVIEW_WITH_DATA = "copied.preview.example.com/"
 STATELESS_PAGES = (
     *("shop.example.com/", "shop.example.com/admin", "staging.example.com/"),
     *("blog.example.com/", "intranet.example.com/", "empty.preview.example.com/"),
+    *("feeds.example.com/", "handbook.example.com/"),
 )
+"""The handbook has a certificate, and stays on plain HTTP because no deploy changes it."""
 PAGES = (*STATELESS_PAGES, "wiki.example.com/", "tv.example.com/admin", "tv.example.org/")
 
 
@@ -122,6 +135,18 @@ class Team:
 
     def commit(self, tag: str) -> str:
         return self.shop.commit({"app.mill": self.render(SHOP, tag)})
+
+    def run_ci_script(self, tag: str) -> str:
+        """Release a commit to staging as the manual's CI does, with the last release's client."""
+        commit = self.commit(tag)
+        tree, self.machines.trees[1] = self.machines.trees[1], self.release
+        try:
+            self.mill(f"validate -f {self.shop.directory}")
+            self.mill(f"--token {self.tokens['ci']} git wait staging --commit {commit} --or-later")
+        finally:
+            self.machines.trees[1] = tree
+        assert f"version={tag}" in self.request("staging.example.com/")[1]
+        return commit
 
     def open_preview(self, branch: str) -> None:
         git(self.shop.directory, "branch", branch)
@@ -225,8 +250,9 @@ def set_up_on_release(team: Team) -> None:
     machines, mill, directory = team.machines, team.mill, team.directory
     machines.trees = dict.fromkeys(NODES, team.release)
     machines.form_cluster(3)
-    certificate = FakePublicCa().issue("intranet.example.com")
-    mill("secret set intranet", certificate.chain + certificate.key)
+    for name in ("intranet", "handbook"):
+        certificate = FakePublicCa().issue(f"{name}.example.com")
+        mill(f"secret set {name}", certificate.chain + certificate.key)
     mill("secret set team", LOGIN)
     mill("secret set db.password", DB_PASSWORD)
     for name in ("store", "films"):
@@ -255,14 +281,17 @@ def set_up_on_release(team: Team) -> None:
         list(pool.map(mill, (f"deploy -f {directory}/{name}/app.mill" for name in stacks)))
     mill(f"git wait prod --commit {commit}")
 
-    mill("git previews prod --host *.preview.example.com --secrets team --max-capacity 90")
+    mill(
+        "git previews prod --host *.preview.example.com --secrets team --max-capacity 90 "
+        "--auth team --volumes backup"
+    )
     team.open_preview("empty")
     mill("volume backup media")
     team.open_preview("copied")
     for limit in ("service web", "project wiki"):
         token = machines.mill_json(1, *f"token create --role deploy --{limit}".split())["token"]
         team.tokens[limit.split()[1]] = token
-    team.pass_day()  # The volumes have now missed a night.
+    team.tokens["ci"] = mill("token create --role deploy --quiet").strip()
 
 
 def upgrade(team: Team) -> None:
@@ -278,20 +307,23 @@ def upgrade(team: Team) -> None:
         team.install(team.release, followers[::-1])
     with team.undisturbed("upgrade"):
         team.install(ROOT, upgrade_order(machines, 3))
-        machines.wait_until(lambda: team.request(PREVIEW_WITH_DATA)[0] == 401)
-        assert team.request("shop.example.com/admin", login="team:wrong")[0] == 401
+        for page in (PREVIEW_WITH_DATA, "shop.example.com/admin"):
+            assert (team.request(page)[0], team.request(page, login="team:wrong")[0]) == (200, 401)
     with team.step("masking in a container from before the upgrade"):
-        assert DB_PASSWORD in team.mill("logs writer --tail 10000")
-        machines.wait_until(lambda: team.mill("logs writer --tail 6").count("login ***") == 3)
+        logs = team.mill("logs writer --tail 10000")
+        assert "login ***" in logs
+        assert DB_PASSWORD not in logs
 
 
 def work(team: Team) -> None:
     """Do everything else while the commit passes its watch on staging."""
     mill, directory = team.mill, team.directory
-    commit = team.commit("v2")
+    with team.step("CI script"):
+        team.run_ci_script("v2")
+    commit = team.shop.head()
     with team.step("hotfix by a limited token"):
         hotfix = team.write("hotfix.mill", WEB.replace("REG/web", "REG/api"))
-        mill(f"--token {team.tokens['web']} deploy -f {hotfix}")
+        mill(f"--token {team.tokens['web']} deploy --yes -f {hotfix}")
         mill(f"--token {team.tokens['web']} logs web")
     with team.step("new preview"):
         team.open_preview("new")
@@ -304,9 +336,13 @@ def work(team: Team) -> None:
         team.write("blog/Dockerfile", f"{DOCKERFILE}ENV VERSION=v2\n")
         mill(f"deploy -f {directory}/blog/app.mill")
         assert "version=v2" in team.request("blog.example.com/")[1]
+    with team.step("no nightly backup before the night"):
+        assert team.list_backups("db-data") == [], "the upgrade has started it"
     with team.step("manual deploy"):
         mill(f"deploy -f {team.write('office/app.mill', OFFICE, 'v2')}")
         assert "version=v2" in team.request("tv.example.org/")[1]
+        assert "version=v2" in team.request("feeds.example.com/")[1]
+        assert len(team.list_backups("db-data")) == 1, "a new image of feeds needs a backup"
         team.machines.wait_until(
             lambda: "`stop_timeout` of 10s" in team.machines.run_mill(1, "ps", "writer").stderr
         )
@@ -322,16 +358,17 @@ def work(team: Team) -> None:
     with team.step("rollback"):
         mill("git rollback prod --yes")
         assert "version=v1" in team.request("shop.example.com/")[1]
-    with team.step("no nightly backup before the night"):
-        assert team.list_backups("db-data") == [], "the upgrade has started it"
 
 
 def pass_night_and_go_back(team: Team) -> None:
     machines = team.machines
     with team.undisturbed("a day of the new defaults"):
-        team.pass_day()
         volumes = ("db-data", "media", "media-staging", "wiki-pages-wiki")  # they take turns
-        machines.wait_until(lambda: all(map(team.list_backups, volumes)), 150)
+        counts = {name: len(team.list_backups(name)) for name in volumes}
+        team.pass_day()
+        machines.wait_until(
+            lambda: all(len(team.list_backups(name)) > counts[name] for name in volumes), 150
+        )
     with team.step("restore of the nightly backup"):
         team.mill("volume restore db-data --yes")
         machines.wait_until(lambda: "query passed" in team.mill("logs writer --tail 2"))
@@ -339,9 +376,7 @@ def pass_night_and_go_back(team: Team) -> None:
     with team.undisturbed("way back"):
         team.install(team.release, upgrade_order(machines, 3)[::-1])
     with team.step("commit on the release"):
-        commit = team.commit("v1")
-        team.mill(f"git wait staging --commit {commit}")
-        assert "version=v1" in team.request("staging.example.com/")[1]
+        team.run_ci_script("v1")
 
 
 def rebuild(team: Team) -> None:
