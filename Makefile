@@ -55,7 +55,7 @@ help:
 
 install:
 	@$(INSTALL) $(NODE_PACKAGES)
-	@bash scripts/buildkit.sh
+	@bash scripts/buildkit.sh --only-upgrade
 
 venv:
 	@$(INSTALL)

@@ -61,6 +61,29 @@ def ensure_compiled(name: str, architecture: str = HOST_ARCHITECTURE) -> Path:
     return program
 
 
+@contextlib.contextmanager
+def announce_installation() -> Iterator[None]:
+    """Make this machine's builds wait for BuildKit, until the block or the process ends."""
+    path = _get_announcement_path()
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with path.open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_SH)
+        yield
+
+
+def is_being_installed() -> bool:
+    try:
+        with _get_announcement_path().open() as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
+    return False
+
+
+def _get_announcement_path() -> Path:
+    return compiled_program_cache_path(HOST_ARCHITECTURE).with_name("installation.lock")
+
+
 def create_buildkitd_symlink(program: Path, directory: Path) -> None:
     """Create the symlink `buildkitd` in a directory, pointing to `program`."""
     path = directory / "buildkitd"

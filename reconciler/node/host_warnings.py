@@ -8,6 +8,7 @@ import threading
 
 from reconciler.executor.builds.sandbox import (
     INSTALL_BUILDKIT_COMMAND,
+    awaits_buildkitd,
     find_buildkitd,
     list_missing_build_packages,
 )
@@ -47,7 +48,7 @@ def find_missing_optional_features(apparmor: AppArmor = HOST_APPARMOR) -> tuple[
     their fixes.
     """
     advisories = []
-    if find_buildkitd() is None:
+    if find_buildkitd() is None and not awaits_buildkitd():
         advisories.append(
             MachineFault(
                 "build", "cannot build images: BuildKit is not installed", INSTALL_BUILDKIT_COMMAND

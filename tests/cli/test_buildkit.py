@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import os
 import sys
 import tomllib
 from pathlib import Path
@@ -10,9 +12,15 @@ import pytest
 
 from reconciler.buildkitd import compiler
 from reconciler.cli.main import run_command_line
-from reconciler.executor.builds.sandbox import check_build_prerequisites, find_buildkitd
+from reconciler.dev.background_buildkit import install_buildkit_in_background
+from reconciler.executor.builds.sandbox import (
+    awaits_buildkitd,
+    check_build_prerequisites,
+    find_buildkitd,
+)
 from reconciler.executor.leader.builds import merge_node_build_errors
 from reconciler.node.host_warnings import find_missing_optional_features
+from tests.support.wait import wait_until
 
 
 @pytest.fixture
@@ -68,6 +76,29 @@ def test_compiling_shows_one_line_and_only_the_compilers_errors(
     progress, *others = capfd.readouterr().err.splitlines()
     assert progress.endswith("once) ........")
     assert others[:1] == (["write a: no space left"] if fails else [])
+
+
+@pytest.mark.usefixtures("pip_installation")
+@pytest.mark.parametrize("end", ["success", "failure", "interruption"])
+async def test_dev_cluster_runs_while_buildkit_is_installed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, end: str
+) -> None:
+    # The real command would change this checkout's environment, and the machine's cache.
+    os.mkfifo(tmp_path / "result")
+    installer = tmp_path / "python"
+    installer.write_text(f"#!/bin/sh\nread code < {tmp_path}/result; echo no Go >&2; exit $code")
+    installer.chmod(0o755)
+    monkeypatch.setattr(sys, "executable", str(installer))
+    lines: list[str] = []
+    async with install_buildkit_in_background(lines.append):
+        await wait_until(awaits_buildkitd)
+        assert not [item for item in find_missing_optional_features() if "BuildKit" in item.what]
+        if end != "interruption":
+            await asyncio.to_thread((tmp_path / "result").write_text, f"{int(end == 'failure')}\n")
+            await wait_until(lambda: len(lines) > 1)
+    assert not awaits_buildkitd()
+    expected = {"success": ["BuildKit is ready"], "failure": ["no Go"], "interruption": []}
+    assert lines[1:2] == expected[end]
 
 
 def test_wheel_includes_the_go_module() -> None:

@@ -235,17 +235,17 @@ async def _check_example_service(mill: CliRunner, address: str) -> None:
         async with httpx.AsyncClient(trust_env=False, verify=False) as client:
             return (await client.get(address)).text
 
-    assert (await fetch_page()).startswith("hello from v1, hello-")
-    manifest = mill.work_dir / "hello.mill"
-    manifest.write_text(manifest.read_text().replace("hello:v1", "hello:v2"))
-    assert (await mill.run_async("deploy", "hello.mill")).code == 0
-    assert (await fetch_page()).startswith("hello from v2, hello-")
-    assert (await mill.run_async("scale", "hello=1")).code == 0
-    assert (await mill.run_async("rollback", "hello")).code == 0
-    assert (await fetch_page()).startswith("hello from v1, hello-")
-    row = json.loads((await mill.run_async("services", "hello", "--json")).out)
+    assert (await fetch_page()).startswith("hello from v1, example-")
+    manifest = mill.work_dir / "example.mill"
+    manifest.write_text(manifest.read_text().replace("example:v1", "example:v2"))
+    assert (await mill.run_async("deploy", "example.mill")).code == 0
+    assert (await fetch_page()).startswith("hello from v2, example-")
+    assert (await mill.run_async("scale", "example=1")).code == 0
+    assert (await mill.run_async("rollback", "example")).code == 0
+    assert (await fetch_page()).startswith("hello from v1, example-")
+    row = json.loads((await mill.run_async("services", "example", "--json")).out)
     assert row["replicas"] == {"desired": 1, "healthy": 1}
-    assert (await mill.run_async("delete", "hello")).lines[-2] == "  hello: removed"
+    assert (await mill.run_async("delete", "example")).lines[-2] == "  example: removed"
 
 
 async def _check_common_commands(mill: CliRunner, registry: str) -> None:

@@ -49,5 +49,6 @@ def install_buildkit(settings: CliSettings) -> None:
                 at=str(directory),
                 hint="run it as root: sudo mill buildkit install",
             )
-        compiler.create_buildkitd_symlink(compiler.ensure_compiled("buildkitd"), directory)
+        with compiler.announce_installation():
+            compiler.create_buildkitd_symlink(compiler.ensure_compiled("buildkitd"), directory)
     print_success(settings, {"path": str(program)}, lambda: [f"  BuildKit is installed: {program}"])

@@ -46,6 +46,7 @@ from reconciler.util.disposable_processes import start_disposable_process
 from reconciler.util.files import write_private_file
 from reconciler.util.processes import CGROUP_ROOT
 from reconciler.util.sizes import format_approximate_size
+lazy from reconciler.buildkitd.compiler import is_being_installed
 
 log = structlog.get_logger()
 
@@ -144,6 +145,11 @@ class BuildEnvironmentError(BuildError):
 def find_buildkitd() -> str | None:
     """Return the path of buildkitd, preferring the one next to mill's Python, or None."""
     return shutil.which(BUILDKITD, path=f"{sys.prefix}/bin") or shutil.which(BUILDKITD)
+
+
+def awaits_buildkitd() -> bool:
+    """Return True if buildkitd is missing, but `mill dev` or a user is compiling it."""
+    return find_buildkitd() is None and is_being_installed()
 
 
 def check_build_prerequisites() -> str:

@@ -10,13 +10,14 @@ import socket
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import aclosing, asynccontextmanager, suppress
+from contextlib import ExitStack, aclosing, asynccontextmanager, suppress
 from pathlib import Path
 
 import pytest
 import pytest_asyncio
 from msgspec.structs import replace
 
+from reconciler.buildkitd.compiler import announce_installation
 from reconciler.executor.builds import sandbox
 from reconciler.executor.builds.builder import (
     BuildImageRequest,
@@ -1465,3 +1466,27 @@ async def test_only_a_build_that_outgrows_the_cache_by_itself_warns(
     assert "but the build cache on node-1 keeps only " in await build(95, 94)
     await fresh_builder.delete_build_cache()
     assert await build(95) == await build(94) == ""
+
+
+@pytest.mark.parametrize("succeeds", [True, False])
+async def test_build_waits_while_buildkit_is_compiled(
+    builder: ImageBuilder, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, succeeds: bool
+) -> None:
+    program = sandbox.find_buildkitd() or ""
+    (tmp_path / "bin").mkdir()
+    (tmp_path / "app").mkdir()
+    files = {"Dockerfile": "FROM scratch\nCOPY Dockerfile /\n"}
+    request = await make_build_request(builder, tmp_path / "app", files, ImageBuildSpec(), "")
+    monkeypatch.setattr(sys, "prefix", str(tmp_path))
+    monkeypatch.setenv("PATH", "/usr/sbin:/usr/bin:/sbin:/bin")
+    reasons = set()
+    with ExitStack() as installation:
+        installation.enter_context(announce_installation())
+        async for step in builder.run_build(request):
+            if step.wait_reason and not reasons:
+                reasons.add(step.wait_reason)
+                if succeeds:
+                    (tmp_path / "bin/buildkitd").symlink_to(program)
+                installation.close()
+    assert reasons == {"waiting until BuildKit is compiled on node-1"}
+    assert (bool(step.digest), "mill buildkit install" in step.error) == (succeeds, not succeeds)
