@@ -9,6 +9,8 @@ import re
 import httpx
 import pytest
 
+from reconciler.cli.helptext import iter_all_commands
+from reconciler.cli.main import cli
 from reconciler.fsm.commands import RecordSourcePoll
 from tests.releases.ordinary_stack import Fault, running_stack
 from tests.releases.small_stack import SMALL_STACK, commit_all, deploy_hotfix
@@ -182,3 +184,22 @@ def test_page_does_not_attribute_a_cancel_to_the_hotfix_of_an_earlier_rollback(s
     user.read(f"mill cancel {stack.show()['reason']} --hold")
     page = user.open_page("/sources/prod").text
     assert re.search(f"root cancelled the deploy of [a-z, ]+ from {commit[:7]}", page), page
+
+
+def test_head_names_the_commit_of_the_checkout(stack, tmp_path, monkeypatch):
+    stack.reader.read("mill git gate prod --approval")
+    stack.push("v2", "blog")
+    stack.settle()
+    assert "cannot release" in stack.run(f"{RELEASE} --commit HEAD~1").text
+    for command in ("plan --source", "git approve", "git wait"):
+        assert stack.run(f"mill {command} prod --commit HEAD").code == 0
+    assert stack.is_serving("blog", "v2")
+    monkeypatch.chdir(tmp_path)
+    commands = [
+        words
+        for words, command in iter_all_commands(cli)
+        if any("--commit" in parameter.opts for parameter in command.params)
+    ]
+    assert len(commands) > 5
+    for words in commands:
+        assert "HEAD is no commit here" in stack.user.run(f"{words} --commit HEAD").text

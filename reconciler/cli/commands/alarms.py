@@ -134,7 +134,9 @@ def _format_alarm(row: AlarmRow) -> list[str]:
         log.append(f"          log ({source}): {sanitize_line(row.log.line)}")
     if row.cause:
         return [f"          as a result: {sanitize_line(row.what)}{since}", *log]
-    fix = "; or: ".join(filter(None, (sanitize_line(row.hint), sanitize_line(row.line))))
+    # The command of a stopped dependency is no alternative to the hint's last clause.
+    separator = ". Start it with: " if row.stopped_dependencies else "; or: "
+    fix = separator.join(filter(None, (sanitize_line(row.hint), sanitize_line(row.line))))
     return [
         f"{row.severity:<8}{sanitize_line(row.what)}{since}",
         *log,

@@ -40,6 +40,7 @@ from reconciler.api.types.upgrades import RollbackWithDataRequest
 from reconciler.cli.api_requests import run_with_client, send_call
 from reconciler.cli.commands import manifests
 from reconciler.cli.commands.completion import complete_service_names
+from reconciler.cli.commands.git_remote import resolve_head
 from reconciler.cli.confirmation import can_ask, confirm_plan, confirmation_options, get_shown_lines
 from reconciler.cli.data_rollback import confirm_rollback_with_data
 from reconciler.cli.hotfix_checkout import compare_checkout, fetch_hotfix_base, list_build_contexts
@@ -200,7 +201,11 @@ def deploy_manifests(
 )
 @click.option("--branch", default="", metavar="BRANCH", help="With --source: the branch to plan")
 @click.option(
-    "--commit", default="", metavar="SHA", help="With --source: the full ID of the commit to plan"
+    "--commit",
+    default="",
+    metavar="SHA",
+    callback=resolve_head,
+    help="With --source: the full ID of the commit to plan, or HEAD",
 )
 @click.option(
     "--post", is_flag=True, help="With --source: post the plan as a commit status on the git host"

@@ -17,6 +17,7 @@ from reconciler.api.calls.sources import (
 )
 from reconciler.api.types.release_gates import GatedCommitRow, SetReleaseGatesRequest
 from reconciler.cli.api_requests import send_call, send_call_and_print_result
+from reconciler.cli.commands.git_remote import resolve_head
 from reconciler.cli.confirmation import can_ask, confirm_plan, confirmation_options
 from reconciler.cli.options import MillCommand, pass_settings
 from reconciler.cli.output import (
@@ -237,6 +238,7 @@ def format_gates(source: SourceRow) -> list[str]:
 @click.option(
     "--commit",
     metavar="ID",
+    callback=resolve_head,
     help="Commit that you reviewed: the waiting one (default), or one that has passed staging",
 )
 @click.option("--off", is_flag=True, help="Withdraw the approval, if its deploy has not started")
