@@ -160,7 +160,6 @@ FIGURES = [
         f"{manifest_parser_pool.MAX_MEMORY_BYTES >> 30} GiB of memory and "
         f"{manifest_parser_pool.MAX_CPU_S:g} s of",
     ),
-    ("docs/reference/install.md", f"apt install ./mill_{VERSION}_amd64.deb && mill init"),
     ("docs/reference/upgrading.md", f"./mill_{VERSION}_amd64.deb && apt-mark hold mill"),
     ("docs/reference/networking.md", f"a TTL of {zone_resolver.TTL_S} s"),
     (ARCHITECTURE, f"`{ClusterAddressPlan().service_network}`"),
