@@ -26,7 +26,7 @@ from tests.support.cli_fork_server import forked_mill_argv
 
 pytestmark = [pytest.mark.soak, pytest.mark.containers, pytest.mark.timeout(1200)]
 
-UV = "uv==0.8.22"
+UV = "uv==0.14.1"
 LIBRARY = "six==1.17.0"
 DEPENDENCIES = {"web": "core", "api": "core", "blog": LIBRARY}
 WORKSPACE = """\
@@ -40,10 +40,10 @@ PROJECT = """\
 [project]
 name = "{name}"
 version = "1"
-requires-python = ">=3.11"
+requires-python = ">=3.15"
 dependencies = ["{dependency}"]
 [build-system]
-requires = ["uv_build>=0.8,<0.9"]
+requires = ["uv_build>=0.14,<0.15"]
 build-backend = "uv_build"
 """
 DOCKERFILE = """\

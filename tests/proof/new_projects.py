@@ -20,13 +20,20 @@ import httpx
 from tests.end_to_end.conftest import EndToEndCluster, run_cluster
 from tests.images.build import push_image
 from tests.images.debian import build_debian_image
+from tests.images.languages import (
+    PYTHON_ENV,
+    PYTHON_PACKAGES,
+    build_language_layer,
+    copy_nodejs,
+    copy_python_with_pip,
+)
 from tests.images.registry import local_registry
 from tests.proof.rescue_warnings import stop_services_and_check_warnings
 from tests.proof.sample_apps import SAMPLE_APPS
 
 BASE_IMAGES: dict[str, tuple[list[str], dict[str, str], dict[str, str]]] = {
-    "python:3.11-slim": (["python3-pip", "tzdata"], {"/usr/bin/python": "python3"}, {}),
-    "node:18-slim": (["nodejs", "npm"], {}, {}),
+    "python:3.15-slim": ([*PYTHON_PACKAGES], {}, PYTHON_ENV),
+    "node:26-slim": ([], {}, {}),
     "golang:1.19": (
         ["golang-1.19-go", "gcc", "libc6-dev"],
         {"/usr/bin/go": "../lib/go-1.19/bin/go"},
@@ -36,6 +43,7 @@ BASE_IMAGES: dict[str, tuple[list[str], dict[str, str], dict[str, str]]] = {
     "ruby:3.1": (["ruby-rails", "ruby-sqlite3", "puma", "bundler", "tzdata"], {}, {}),
 }
 """The packages, links and environment of each image. A missing tag means that a pin was ignored."""
+LANGUAGES = {"python": copy_python_with_pip, "node": copy_nodejs}
 DEFAULT_APPS = [name for name in SAMPLE_APPS if name != "go"]
 """Go runs only by name: the copies of its two compilers may exceed a test's limit of 1 GB."""
 _FROM_RE = re.compile(r"(?m)^FROM (\S+)")
@@ -65,10 +73,11 @@ def publish_base_images(dockerfile: Path, registry: str, cache: Path) -> None:
     """Push the base images of a Dockerfile, and make the Dockerfile use them."""
     text = dockerfile.read_text()
     for image in _FROM_RE.findall(text):
-        print(f"  making {image} from Debian packages", flush=True)
+        print(f"  making {image} from packages", flush=True)
         packages, links, env = BASE_IMAGES[image]
         repository, tag = image.split(":")
-        built = build_debian_image(packages, cache, links, env)
+        layers = [build_language_layer(LANGUAGES[repository])] if repository in LANGUAGES else []
+        built = build_debian_image(packages, cache, links, env, layers)
         push_image(f"http://{registry}", repository, tag, built)
     dockerfile.write_text(_FROM_RE.sub(rf"FROM {registry}/\1", text))
 

@@ -7,8 +7,8 @@ that is usual for its framework.
 from __future__ import annotations
 
 _DJANGO = {
-    ".python-version": "3.11\n",
-    "requirements.txt": "Django>=5.2,<5.3\n",
+    ".python-version": "3.15\n",
+    "requirements.txt": "Django>=6.1,<6.2\n",
     "manage.py": """import os, sys
 from django.core.management import execute_from_command_line
 os.environ.setdefault("DJANGO_SETTINGS_MODULE", "counter.settings")
@@ -45,7 +45,7 @@ urlpatterns = [path("visit", visit)]
 }
 
 _NODEJS = {
-    ".nvmrc": "lts/hydrogen\n",
+    ".nvmrc": "26\n",
     ".env.example": "DATABASE_FILE=./visits.db\n",
     "package.json": '{"dependencies": {"node-sqlite3-wasm": "0.8.30"}}\n',
     "Procfile": "release: node schema.js\nweb: test -d /app && LABEL=visits node server.js\n",

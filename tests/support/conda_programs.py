@@ -20,7 +20,7 @@ CONDA_PACKAGES = {
     "mongodump": "mongo-tools=100",
     "mysql": "mysql-client=9",
     "mysqld": "mysql-server=9",
-    "node": "nodejs=22",
+    "node": "nodejs=26",
     "postgres": "postgresql=18",
     "pg_ctl": "postgresql=18 pgvector=0.8",
     "rclone": "rclone=1",

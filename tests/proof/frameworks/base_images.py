@@ -6,14 +6,18 @@ gems are Debian's. A stand-in has one version, whichever tag it replaces.
 
 from __future__ import annotations
 
-import gzip
-import subprocess
 from pathlib import Path
 
 from examples.demo.images import postgres_image
-from tests.images.build import BuiltTestImage, LayerFile, build_layer, digest_of
+from tests.images.build import BuiltTestImage, LayerFile, build_layer
 from tests.images.debian import build_debian_image
-from tests.support.conda_programs import require_conda_program
+from tests.images.languages import (
+    PYTHON_ENV,
+    PYTHON_PACKAGES,
+    build_language_layer,
+    copy_nodejs,
+    copy_python_with_pip,
+)
 
 _NGINX_CONFIG = b"""user root; daemon off; pid /tmp/nginx.pid; error_log stderr;
 events {}
@@ -26,14 +30,16 @@ def build_base_image(repository: str, cache: Path) -> BuiltTestImage:
     """Build the stand-in for an official repository. Downloads are kept in `cache`."""
     match repository:
         case "python":
-            packages = ["bash", "grep", "python3-pip", "tzdata"]
-            return build_debian_image(packages, cache, {"/usr/bin/python": "python3"}, {})
+            layer = build_language_layer(copy_python_with_pip)
+            return build_debian_image(
+                ["bash", "grep", *PYTHON_PACKAGES], cache, {}, PYTHON_ENV, [layer]
+            )
         case "ruby":
             return build_debian_image(["bash", "grep", *_GEMS.split()], cache, {}, {})
         case "node":
             env = {"NEXT_TELEMETRY_DISABLED": "1", "npm_config_update_notifier": "false"}
             return build_debian_image(
-                ["bash", "grep", "sed"], cache, {}, env, [_build_nodejs_layer()]
+                ["bash", "grep", "sed"], cache, {}, env, [build_language_layer(copy_nodejs)]
             )
         case "nginx":
             layer = build_layer([LayerFile("etc/nginx/nginx.conf", _NGINX_CONFIG)])
@@ -44,12 +50,3 @@ def build_base_image(repository: str, cache: Path) -> BuiltTestImage:
         case "postgres":
             return postgres_image()
     raise AssertionError(f"no stand-in for the image {repository}")
-
-
-def _build_nodejs_layer() -> tuple[bytes, str]:
-    """Return conda-forge's Node.js and npm, because current starters refuse Debian 12's."""
-    home = require_conda_program("node").parents[1]
-    patterns = ("bin/node", "bin/np[mx]", "lib/*.so*", "lib/node_modules/npm")
-    paths = [path.relative_to(home) for pattern in patterns for path in home.glob(pattern)]
-    data = subprocess.check_output(["tar", "-c", "--transform=s,^,usr/local/,S", *paths], cwd=home)
-    return gzip.compress(data, 1), digest_of(data)

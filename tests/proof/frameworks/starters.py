@@ -67,7 +67,7 @@ def run_shell(script: str, directory: Path) -> None:
 
 def _require(packages: str) -> str:
     return (
-        f"printf '%s\\n' {packages} psycopg2-binary==2.9.10 >requirements.txt\n"
+        f"printf '%s\\n' {packages} psycopg2-binary==2.9.13 >requirements.txt\n"
         "pip install -q --no-compile --target ../packages -r requirements.txt\n"
     )
 
@@ -85,7 +85,7 @@ def is_busy():
     return busy.is_set() and not seen.set()
 """
 _DJANGO = Starter(
-    _require("Django==5.2.7 celery==5.5.3 redis==5.2.1")
+    _require("Django==6.1.4 celery==5.7.0 redis==8.2.1 packaging==26.4")
     + "python -m django startproject shop .; python manage.py startapp notes",
     {
         "shop/celery.py": """import os
@@ -142,7 +142,7 @@ urls = [path(view.__name__, view) for view in (form, state, slow, fail)]
 )
 _FLASK = Starter(
     _require(
-        "Flask==3.1.2 Flask-SQLAlchemy==3.1.1 SQLAlchemy==2.0.44 Flask-Migrate==4.1.0 "
+        "Flask==3.1.3 Flask-SQLAlchemy==3.1.1 SQLAlchemy==2.1.11 Flask-Migrate==4.1.0 "
         "gunicorn==21.2.0"  # an old server must start too
     ),
     {
@@ -187,7 +187,7 @@ def fail():
     "python -m flask db init; python -m flask db migrate",
 )
 _FASTAPI = Starter(
-    _require("fastapi==0.119.0 SQLAlchemy==2.0.44 alembic==1.17.0 rq==2.6.0")
+    _require("fastapi==0.172.0 SQLAlchemy==2.1.11 alembic==1.21.0 rq==3.1.0")
     + "python -m alembic init migrations",
     {
         "static/site.css": STYLE,

@@ -108,9 +108,7 @@ class Pair:
             java, jar = self.root / "usr/local/java/bin/java", self.root / "usr/local/shop.jar"
             options = ["-XX:TieredStopAtLevel=1", "-jar", str(jar)]
             return [str(java), *options], {"SERVER_PORT": str(port)}
-        (packages,) = self.root.glob("usr/local/lib/python*/dist-packages")
-        path = f"{packages}:{packages}/modules.zip"
-        return ["/usr/bin/python3", *self._get_python_arguments(port)], {"PYTHONPATH": path}
+        return [str(self.root / "usr/local/bin/python"), *self._get_python_arguments(port)], {}
 
     def _get_python_arguments(self, port: int) -> list[str]:
         if self.server == "starving":

@@ -1,4 +1,4 @@
-"""Build stand-ins for the official language images from this machine's Debian packages.
+"""Build stand-ins for the official language images from conda-forge's and Debian's packages.
 
 As in the official images, `/bin/sh` is dash, bash is installed, and the stop signal is SIGTERM. Lab
 machines reach no package registry, so each image also has its app's dependencies, and the installer
@@ -20,11 +20,11 @@ from pathlib import Path
 
 from tests.images.build import BuiltTestImage, build_image, digest_of
 from tests.images.compile import IMAGE_CACHE_DIR
+from tests.images.languages import PYTHON, PYTHON_ENV, copy_nodejs, copy_python
 from tests.images.libraries import list_libraries
 from tests.images.system_packages import run_package_tool
 
-PIP = "pip==25.2"
-NPM = "npm@10.9.3"
+PIP = "pip==26.3.1"
 _UNNEEDED_PATH_RE = re.compile(
     r"^/usr/(include|lib/node_modules|share/(doc|man|ri))/|/python[\d.]+/test/"
     r"|/ruby/.*/(rdoc/|irb/|bundler/|rbs-)"
@@ -34,7 +34,8 @@ _UNNEEDED_PATH_RE = re.compile(
 
 
 def build_python_image(app: Path) -> BuiltTestImage:
-    return _build_image(_install_python, app / "requirements.txt", ["PIP_NO_INDEX=1"])
+    env = ["PIP_NO_INDEX=1", *map("=".join, PYTHON_ENV.items())]
+    return _build_image(_install_python, app / "requirements.txt", env)
 
 
 def build_node_image(app: Path) -> BuiltTestImage:
@@ -87,20 +88,19 @@ def _install_shell(root: Path) -> None:
 
 
 def _install_python(root: Path, requirements: Path) -> None:
-    python = Path("/usr/bin/python3").resolve()
-    _copy_files(root, [str(python)])
-    _copy_packages(root, f"lib{python.name}-stdlib", "libpython")
-    for name in ("python", "python3"):
-        (root / "usr/bin" / name).symlink_to(python.name)
-    packages = root / "usr/local/lib" / python.name / "dist-packages"
-    pip = [sys.executable, "-m", "pip", "--python", str(python), "install", "--no-compile"]
-    run_package_tool(*pip, "--target", str(packages), PIP, "-r", str(requirements))
-    (packages / "bin").replace(root / "usr/local/bin")
+    copy_python(root)
+    _copy_files(root, ["/usr/share/zoneinfo/UTC", "/usr/share/zoneinfo/America/Chicago"])
+    library = root / "usr/local/lib" / PYTHON
+    packages = library / "site-packages"
+    pip = [sys.executable, "-m", "pip", "install", "--no-compile", "--target", str(packages)]
+    run_package_tool(*pip, PIP, "-r", str(requirements))
+    for program in (packages / "bin").iterdir():
+        text = program.read_bytes()
+        program.write_bytes(re.sub(rb"\A#!.*python.*", b"#!/usr/local/bin/python", text))
+        program.move_into(root / "usr/local/bin")
     _remove_unneeded_files(root)
-    library = root / "usr/lib" / python.name
-    (library / "EXTERNALLY-MANAGED").unlink(missing_ok=True)
-    run_package_tool(str(python), "-m", "compileall", "-qb", str(library), str(packages))
-    _zip_modules(library, library.with_name(python.name.replace(".", "") + ".zip"))
+    run_package_tool(sys.executable, "-m", "compileall", "-qb", str(library))
+    _zip_modules(library, library.with_name(PYTHON.replace(".", "") + ".zip"))
     _zip_modules(packages, packages / "modules.zip")
     (packages / "modules.pth").write_text("modules.zip\n")
 
@@ -118,12 +118,12 @@ def _zip_modules(directory: Path, archive_path: Path) -> None:
 
 
 def _install_node(root: Path, package_json: Path) -> None:
-    _copy_packages(root, "nodejs", "node|libnode")
+    copy_nodejs(root)
     (root / "app").mkdir()
     shutil.copy(package_json, root / "app")
-    install = ["npm", "install", "--no-audit", "--no-fund", "--ignore-scripts"]
-    run_package_tool(*install, "--global", "--prefix", str(root / "usr/local"), NPM)
-    run_package_tool(*install, directory=root / "app")
+    npm = ["env", f"PATH={root}/usr/local/bin:{os.environ['PATH']}", "npm"]
+    install = ["install", "--no-audit", "--no-fund", "--ignore-scripts"]
+    run_package_tool(*npm, *install, directory=root / "app")
     _remove_unneeded_files(root)
     entrypoint = root / "usr/local/bin/docker-entrypoint.sh"
     entrypoint.write_text('#!/bin/sh\nexec "$@"\n')
