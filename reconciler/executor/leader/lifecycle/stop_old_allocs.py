@@ -14,6 +14,7 @@ from itertools import batched, filterfalse, starmap
 
 import msgspec
 import structlog
+from msgspec.structs import replace
 
 from reconciler.executor.leader.agent_connections import AgentConnection, AgentPool
 from reconciler.executor.leader.container_start_request import RUN_STOP_TIMEOUT_MS
@@ -318,7 +319,10 @@ class OldAllocShutdownController(msgspec.Struct):
     async def _mark_stopped(self, alloc: AllocOrRun, verdict: StopVerdict | None) -> None:
         self._sent_stops.pop(alloc.id, None)
         if isinstance(alloc, Allocation) and alloc.is_lingering:
-            await self._propose_phases([build_phase_command(alloc, "")])
+            command = build_phase_command(alloc, "")
+            if alloc.status == "stopped":  # for a lost replica, its node is the reason
+                command = replace(command, stop_verdict=verdict)
+            await self._propose_phases([command])
             return
         try:
             await self.ledger.propose_command(

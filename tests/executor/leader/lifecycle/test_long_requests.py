@@ -8,7 +8,9 @@ from pathlib import Path
 import pytest
 
 from reconciler.edge.routing_table import build_edge_routing_table
+from reconciler.executor.agent.container_runtime_interface import ContainerExit
 from reconciler.fsm.state_records import DeployTrigger
+from reconciler.fsm.stop_verdict import StopVerdict
 from reconciler.language.spec import DEFAULT_STOP_TIMEOUT_MS, ServiceSpec
 from tests.executor.world import ExecutorCluster, service, virtual_time_world
 
@@ -54,6 +56,23 @@ async def test_request_outlasts_the_deploy_and_a_new_leader(tmp_path: Path, ends
             w.nodes["node-1"].busy_with_requests = ()
         await w.until(lambda state: state.allocations[old].is_gone, 5 if ends else 25)
         assert old not in w.containers()
+
+
+async def test_stop_after_a_long_request_records_its_verdict(tmp_path: Path) -> None:
+    async with virtual_time_world(tmp_path, nodes=1) as w:
+        old = await replace_during_request(w)
+        node = w.nodes["node-1"]
+        stop = node.runtime.stop
+        verdict = StopVerdict("exit", 0, 1500)
+
+        async def stop_cleanly(alloc: str, grace_s: float) -> ContainerExit:
+            await stop(alloc, grace_s)
+            return ContainerExit(0, oom=False, stop_verdict=verdict)
+
+        node.runtime.stop = stop_cleanly
+        node.busy_with_requests = ()
+        state = await w.until(lambda state: state.allocations[old].is_gone, 5)
+        assert state.allocations[old].stop_verdict == verdict
 
 
 @pytest.mark.parametrize(
