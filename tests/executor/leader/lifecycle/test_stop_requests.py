@@ -59,7 +59,7 @@ PENDING_REVERT = PendingRevert(DeployFailure(reason="web crashed"), since_ms=0)
         ({}, NEVER, 30),
         (RUNNING, NEVER, 30),
         (RUNNING | {"deploy.outcome": "rolling_back"}, NEVER, 10),
-        (RUNNING | {"deploy.reverts": "d-1"}, NEVER, 10),
+        (RUNNING | {"deploy.reverts": "d-1", "deploy.committed": True}, NEVER, 10),
         (RUNNING | {"deploy.pending_revert": PENDING_REVERT}, NEVER, 10),
         (RUNNING | {"origin.kind": "rollback"}, NEVER, 10),
         (RUNNING | {"origin.kind": "rollback", "deploy.committed": True}, NEVER, 30),
