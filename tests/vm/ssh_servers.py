@@ -171,7 +171,12 @@ def create_servers(directory: Path, count: int) -> Iterator[tuple[Laptop, Sequen
         _write_home(laptop)
         for number, server in enumerate(servers, 1):
             _boot(server, number, laptop.home / "key.pub")
-        yield laptop, servers
+        try:
+            yield laptop, servers
+        except AssertionError:
+            for server in servers:
+                print(server.run_unchecked("journalctl --no-pager -u mill -n 150").stdout)
+            raise
 
 
 def _write_home(laptop: Laptop) -> None:

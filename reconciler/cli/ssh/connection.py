@@ -160,7 +160,7 @@ class SshConnection:
                 _read_until_marker(ssh.stdout)
                 for line in ssh.stdout:
                     lines.append(line.decode(errors="replace"))
-                    on_line(lines[-1].rstrip())
+                    on_line(lines[-1].rstrip().rpartition("\r")[2])  # dpkg redraws its lines
                 code = ssh.wait()
             errors.seek(0)
             stderr = errors.read().decode(errors="replace")
