@@ -132,7 +132,7 @@ def _describe_traffic(deploy: DeployRecord) -> str:
     if deploy.outcome == "rollback_failed":
         return ""
     if deploy.outcome == "running":
-        return "Traffic stays on the previous revisions until all new containers are healthy."
+        return "Traffic stays on the previous revisions until all new containers pass their checks."
     return f"Traffic {'stays' if is_running else 'stayed'} on the previous revisions."
 
 

@@ -1,12 +1,19 @@
-"""A reader follows the manual from the first app to its everyday tasks, on a one-node cluster."""
+"""A reader goes from the README through the tutorial to everyday tasks, on a one-node cluster."""
 
 from __future__ import annotations
 
+import os
+import re
+import shlex
 from pathlib import Path
 
 import pytest
 
 from examples.demo.images import postgres_image, python_image
+from reconciler.cli.commands.dev import deploy_example_service, run_dev_cluster
+from reconciler.cli.contexts import ClusterContext
+from tests.docs.pages import read_page
+from tests.docs.sections import read_blocks
 from tests.end_to_end.busy_shop import adapt_recipe
 from tests.end_to_end.conftest import EndToEndCluster, run_cluster
 from tests.end_to_end.guides import MARKER, follow_guides
@@ -16,13 +23,23 @@ from tests.support.conda_programs import require_program
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(900), pytest.mark.slow]
 
-GUIDES = (
+TRIAL = "docs/start/install.md#try-it-on-your-own-machine"
+TUTORIAL = [
     "docs/start/first-app.md",
     "docs/start/git.md",
     "docs/guides/databases-and-backups.md",
     "docs/guides/staging-and-production.md",
-    "docs/reference/secrets.md#encrypt-a-file-for-each-environment",
-)
+]
+ENCRYPTED_SECRETS = "docs/reference/secrets.md#encrypt-a-file-for-each-environment"
+README_APP = """
+mkdir shop && cd shop
+printf %s {manifest} > app.mill
+printf '%s\\n' 'FROM python:3.15-slim' 'CMD ["-m", "http.server", "3000"]' > Dockerfile
+mill deploy
+curl -fsS -H 'Host: shop.example.com' -o /dev/null http://localhost:4404/
+cd
+"""
+"""Deploys the README's manifest, which must leave the tutorial's names free."""
 COPY = f"""
 echo '{MARKER}the copy into staging'
 mill volume restore db-data-staging --from db-data --yes
@@ -33,8 +50,8 @@ mv secrets.mill whole && grep -v '^secret' whole > secrets.mill
 git add secrets.mill && git commit -m "Declare the variable" && git push mill main
 mill git set staging --var env=staging
 mv whole secrets.mill && git add secrets.* && git commit -m "Add the password" && git push mill main
-mill git wait staging --commit "$(git rev-parse HEAD)" --watch
-mill git release prod --commit "$(git rev-parse HEAD)"
+mill git wait staging --commit HEAD --watch
+mill git release prod --commit HEAD
 test "$(mill secret get smtp_password-staging)" = test-password
 test "$(mill secret get smtp_password)" = live-password
 """
@@ -146,6 +163,7 @@ def list_substitutions(cluster: EndToEndCluster, directory: Path) -> dict[str, s
     return {
         "python:3.15-slim": f"{cluster.registry}/python:3",
         "postgres:17": f"{cluster.registry}/postgres:15",
+        "RUN pip install psycopg2-binary\n": "",  # the stand-in for Python's image has it
         "localhost:4404": f"localhost:{cluster.http_port()}",
         "/var/backups/mill": str(directory / "backups"),
         "  build { }\n  port  = 8000\n": '  build { }\n  port  = 8000\n  watch = "1s"\n',
@@ -168,13 +186,38 @@ def make_stores(directory: Path, *names: str) -> dict[str, str]:
     return {"/mnt/": f"{directory}/mnt/"}
 
 
-async def test_guides_work_as_written(registry: str, tmp_path: Path) -> None:
+def list_tutorial_pages() -> list[str]:
+    """Return the pages to which the README's link to the trial, and then each `Next:`, leads."""
+    assert f"]({TRIAL})" in read_page("README.md")
+    pages = [TRIAL.partition("#")[0]]
+    while link := re.search(r"(?m)^Next: \[.*?\]\((.*?)\)", read_page(pages[-1])):
+        pages.append(os.path.normpath(Path(pages[-1]).parent / link[1]))
+    return pages[1:]
+
+
+async def test_reader_follows_the_readme_into_the_tutorial(
+    registry: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    installation, first_look = (block.text for block in read_blocks(TRIAL))
+    arguments = installation.partition("mill dev")[2].split()
+    options = run_dev_cluster.make_context("dev", arguments).params
+    (manifest,) = (block.text for block in read_blocks("README.md") if block.title)
+    beginning = first_look + README_APP.format(manifest=shlex.quote(manifest))
+    assert list_tutorial_pages() == TUTORIAL
+    pages = [*TUTORIAL, ENCRYPTED_SECRETS]
+    monkeypatch.chdir(tmp_path)  # the example writes its manifest
     tools = [require_program("sops"), require_program("age-keygen")]
     push_image(f"http://{registry}", "python", "3", python_image())
     push_image(f"http://{registry}", "postgres", "15", postgres_image())
-    async with run_cluster(tmp_path / "dev", registry, nodes=1) as cluster:
+    async with run_cluster(tmp_path / "dev", registry, nodes=options["nodes"]) as cluster:
+        if options["example"]:
+            context = ClusterContext((cluster.dev.api_url("node-1"),), cluster.bootstrap.token)
+            await deploy_example_service(context, "", print)
         substitutions = list_substitutions(cluster, tmp_path)
-        await follow_guides(cluster, tmp_path, GUIDES, substitutions, COPY, tools)
+        output = await follow_guides(
+            cluster, tmp_path, pages, substitutions, COPY, tools, beginning
+        )
+        assert "hello from v1, example-" in output
         await do_everyday_tasks(cluster, tmp_path)
 
 

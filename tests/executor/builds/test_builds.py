@@ -1468,6 +1468,7 @@ async def test_only_a_build_that_outgrows_the_cache_by_itself_warns(
     assert await build(95) == await build(94) == ""
 
 
+@module_event_loop
 @pytest.mark.parametrize("succeeds", [True, False])
 async def test_build_waits_while_buildkit_is_compiled(
     builder: ImageBuilder, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, succeeds: bool
