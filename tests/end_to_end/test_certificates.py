@@ -21,7 +21,8 @@ from tests.support.ports import free_base_port
 
 pytestmark = [pytest.mark.containers, pytest.mark.timeout(300), pytest.mark.slow]
 
-HOST = "app.example.com"
+HOST = "secure.example.com"
+"""Its certificate stays in the shared cluster, and would redirect other tests' requests."""
 SERVICE = f"""service "web" {{
   image = "REG/web:v1"; port = 3000; cpu = 0.1; memory = "64M"
   route "{HOST}" {{ tls = true }}

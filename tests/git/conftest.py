@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 from collections.abc import AsyncIterator, Iterator
 from contextlib import closing
@@ -29,7 +30,7 @@ def fork_server() -> Iterator[GitForkServer]:
             await shared.spawn_reader("heads", GitReadLimits().memory_bytes, cpu_s=0, alarm_s=0)
         )
 
-    shared = GitForkServer()
+    shared = GitForkServer(idle_s=math.inf)  # a new process would belong to one test's loop
     with asyncio.Runner(loop_factory=asyncio.new_event_loop) as runner:
         with pytest.MonkeyPatch.context() as patch:
             # Each reader would parse the whole bundle. OpenSSL's directory has the same CAs.

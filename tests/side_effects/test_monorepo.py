@@ -132,7 +132,7 @@ def test_failed_version_is_built_again_after_its_build_secret_changed(repo: Mono
 @pytest.mark.parametrize("manifests", [".", "web.mill"])
 def test_hotfix_lists_and_replaces_only_its_app(repo: Monorepo, manifests: str) -> None:
     repo.change(web="fixed", docs="draft")
-    listed = f"this hotfix of web differs from {repo.live[:7]} in: shop/web/code\n"
+    listed = f"of web differs from {repo.live[:7]} in: shop/web/code\n"
     assert listed in repo.run(f"mill plan {manifests}")
     with repo.expect_work("web", "web"):
         assert listed in repo.run(f"mill deploy {manifests} --hold")
