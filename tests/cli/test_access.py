@@ -296,3 +296,7 @@ async def test_token_list_whoami_and_the_web_ui_show_the_grants(
     token = json.loads(await run(mill, f"token create {options} --json"))["token"]
     identity = await run(mill, f"--token {token} whoami")
     assert re.search(f"Grants:? +{options}", identity)
+    assert "role read for all projects" not in page + listing
+    reader = await sign_in_as(cluster, oidc, "bob@example.com", "team", "staff")
+    for text in ((await reader.get("/settings/tokens")).text, await run(mill, "token list")):
+        assert "role read for all projects" in text

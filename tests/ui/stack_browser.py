@@ -13,10 +13,11 @@ import httpx
 
 from tests.releases.cluster import ADMIN_TOKEN, send_request
 from tests.releases.ordinary_stack import Stack
+from tests.side_effects.world import World
 from tests.ui.browser import BrowserTab
 
 OPEN_FORM_JS = """window.form = [...document.querySelectorAll("main form")]
-    .findLast(form => form.getAttribute("action").includes(%s));
+    .findLast(form => form.getAttribute("action").includes(%s) && form.textContent.includes(%s));
 for (let item = form; item; item = item.parentElement) if (item.matches("details")) item.open = true;
 (({left, right}) => left >= 0 && right <= screen.width && form.scrollWidth <= form.clientWidth)(
     form.getBoundingClientRect())"""  # noqa: E501
@@ -39,9 +40,10 @@ class StackBrowser:
         self._wait_for(self.tab.navigate, self._url + path)
         return self._read_page()
 
-    def open_form(self, action: str) -> str:
-        """Open the last confirmation whose path contains `action`, and return its text."""
-        assert self.tab.evaluate(OPEN_FORM_JS % json.dumps(action)), f"{action} does not fit"
+    def open_form(self, action: str, words: str = "") -> str:
+        """Open the last confirmation with `words` whose path has `action`, and return its text."""
+        script = OPEN_FORM_JS % (json.dumps(action), json.dumps(words))
+        assert self.tab.evaluate(script), f"{action} does not fit"
         return self.tab.evaluate("form.innerText")
 
     def submit(self, **fields: str) -> str:
@@ -65,7 +67,7 @@ class StackBrowser:
 
 
 @contextmanager
-def browse_stack(stack: Stack, tab: BrowserTab) -> Iterator[StackBrowser]:
+def browse_stack(stack: Stack | World, tab: BrowserTab) -> Iterator[StackBrowser]:
     """Pass the tab's requests to a follower of the stack, and log in as an admin."""
     turn = threading.Lock()
     is_over = False

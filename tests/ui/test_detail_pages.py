@@ -129,6 +129,7 @@ async def test_log_page_merges_services_and_filters_by_pattern_and_time() -> Non
             page = await read_main(client, "/logs", name="web", since=since, until="22:11:30")
             shown = [f"web {word}" in page for word in ("started", "failed", "done")]
             assert shown == [False, True, False]
+        assert "--since 2023-11-14T08:15" in await read_main(client, "/logs", since="8:15")
         assert "No lines match." in await read_main(client, "/logs", grep="absent")
 
 

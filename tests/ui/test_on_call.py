@@ -140,7 +140,7 @@ async def test_failed_backup_has_a_warning_and_an_earlier_one_is_restored(
         tab.navigate(f"{world.node.url}/volumes")
         newest = tab.evaluate("main.querySelector('[action$=restore]').textContent")
         assert "this backup failed its test: no tables" in newest
-        assert tab.evaluate(OPEN_FORM_JS % "'/db/restore'")
+        assert tab.evaluate(OPEN_FORM_JS % ("'/db/restore'", "''"))
         assert "failed its test" not in tab.evaluate("form.innerText")
         tab.evaluate("form.typed.value = 'db'; form.querySelector('button').click()")
         tab.wait_until("!window.form && document.body?.innerText.includes('A restore is running')")

@@ -1,4 +1,4 @@
-"""What the pages of nodes, routes, tasks and alarms say is what then happens, in Chromium."""
+"""What the pages of nodes, routes, tasks, volumes and alarms say then happens, in Chromium."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.releases.ordinary_stack import Fault, Stack, running_stack
+from tests.side_effects.migrating_apps import running_apps
 from tests.ui.browser import BrowserTab
 from tests.ui.stack_browser import browse_stack
 
@@ -105,6 +106,35 @@ def test_run_is_stopped_from_each_of_its_pages(tmp_path: Path, tab: BrowserTab) 
             assert not stack.has_container("export", "v1")
             text = browser.open(path.format(run))
             assert ("stopped by root" in text, f"Stop {run}" in text) == (True, False)
+
+
+def test_restore_names_its_backup_and_its_button_undoes_it(tmp_path: Path, tab: BrowserTab) -> None:
+    manifest = make_service("db", 'volume "data" { path = "/data"; size = "1Gi" }')
+    with running_apps(tmp_path) as apps, browse_stack(apps, tab) as browser:
+
+        def replace_data() -> str:
+            browser.submit(typed="data")
+            apps.cluster.wait(30.0)
+            return browser.open("/volumes")
+
+        apps.install(manifest.replace(":v1", ":1"), store=False)
+        assert "Back up" not in browser.open("/volumes")
+        apps.run("mill volume store /backups")
+        apps.add_note("saved")
+        apps.mill("volume backup data")
+        apps.add_note("later")
+        assert "the next is due at" in browser.open("/volumes")
+        backup = re.search(r"with the data from (backup \w+)", browser.open_form("/restore"))[1]
+        text = replace_data()
+        assert apps.get_data("data").notes == ["saved"]
+        assert backup in text.partition("Restored")[2]
+        assert "It has the data from before the restore." in text
+
+        apps.mill("scale db=0")
+        browser.open("/volumes")
+        assert "restarts" not in browser.open_form("/restore", "Undo restore")
+        replace_data()
+        assert apps.get_data("data").notes == ["saved", "later"]
 
 
 def test_silence_has_an_author_and_a_reason_and_each_one_can_be_ended(

@@ -197,6 +197,16 @@ async def test_link_works_once_at_its_node_and_is_no_cookie(cluster: ApiTestClus
     assert link not in (await cluster.client().get("/v1/audit")).text
 
 
+async def test_failed_sign_in_says_why_and_a_used_link_is_audited(cluster: ApiTestCluster) -> None:
+    ada = await create_token(cluster, "ada")
+    for token, words in (("", "The token is blank."), (ada["id"], "ID, not the token.")):
+        response = await copy_browser(cluster, "").post("/login", data={"token": token})
+        assert words in response.text
+    signed_in = await sign_in(cluster)
+    assert "This browser is still signed in." in (await signed_in.get("/in/used")).text
+    assert "link was already used" in (await cluster.client().get("/v1/audit")).text
+
+
 async def test_revoked_user_is_audited_under_each_name(cluster: ApiTestCluster) -> None:
     created, admin = await create_token(cluster, "ada"), cluster.client(1)
     for users, status in ((["ada", "a@x.test"], 200), (["a@x.test", created["token"]], 404)):
@@ -314,6 +324,8 @@ async def test_pasted_line_logs_in_and_is_audited_and_revoking_warns(
         assert audit.count(f"ada ({ada['id']})") == 4
         for token in (spare, ada):  # the second is the session's own
             assert f"{laptop['id']} of laptop, created by ada, is still valid" in revoke(token)
+        log_in(tab, laptop["login"])
+        assert "Token revoked" in revoke(laptop)  # its own too, with nothing to warn about
 
     await asyncio.to_thread(browse)
 
