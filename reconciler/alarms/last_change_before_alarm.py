@@ -5,6 +5,7 @@ to suspect.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import takewhile
 
 from msgspec.structs import replace
 
@@ -12,6 +13,7 @@ from reconciler.alarms.alarm import Alarm
 from reconciler.alarms.notifications import AlarmNotification
 from reconciler.fsm.resource_uses import RunningWorkload, iter_running_workloads
 from reconciler.fsm.state import AllocOrRun, State
+from reconciler.fsm.state_records import TaskRun
 from reconciler.language.alarm_kinds import AlarmKind, get_alarm_traits
 from reconciler.language.spec import TaskSpec, Workload, referenced_resources
 from reconciler.plan.missing_containers import SHUTDOWN_REASON
@@ -66,10 +68,17 @@ def _find_last_change(
     else:
         workloads = _list_users(state, alarm.kind, subject)
         related = {item.spec.name: item.spec for item in workloads}
-    containers: list[AllocOrRun] = [*state.allocations.values(), *state.runs.values()]
+    ended = (run for run in state.runs.values() if 0 < run.ended_ms <= alarm.since_ms)
+    runs = sorted(ended, key=lambda run: run.ended_ms)
+    start_ms = _find_start_ms(alarm, runs)
+    containers: list[AllocOrRun] = [
+        *state.allocations.values(),
+        *(run for run in state.runs.values() if not run.has_ended),
+        *{run.name: run for run in runs}.values(),  # a task does not depend on its earlier nodes
+    ]
     nodes = {item.node for item in containers if item.service in related}
     for change in changes:
-        if change.effect_ms is None or max(change.at_ms, change.effect_ms) > alarm.since_ms:
+        if change.effect_ms is None or max(change.at_ms, change.effect_ms) > start_ms:
             continue
         if change.kind in ("node", "drain"):
             is_own_failure = (change.kind, change.subject) == ("node", subject)
@@ -85,6 +94,19 @@ def _find_last_change(
         if is_cause:
             return change
     return None
+
+
+def _find_start_ms(alarm: Alarm, runs: Sequence[TaskRun]) -> int:
+    """Return when a failure began. A task's alarm has the time of its last failure instead.
+
+    `runs` have ended, and are in that order.
+    """
+    own = [run for run in reversed(runs) if run.name == alarm.subject]
+    if alarm.kind != AlarmKind.TASK or not own or own[0].ended_ms != alarm.failed_ms:
+        return alarm.since_ms
+    last = own[0].spec_hash, own[0].digest, own[0].reason
+    *_, first = takewhile(lambda run: (run.spec_hash, run.digest, run.reason) == last, own)
+    return first.ended_ms
 
 
 def _list_dependencies(state: State, workloads: Sequence[RunningWorkload]) -> dict[str, Workload]:

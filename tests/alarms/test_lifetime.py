@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from reconciler.alarms.last_change_before_alarm import find_last_change_before_each_alarm
 from reconciler.alarms.source_rules import BLOCKED_GRACE_MS, BUSY_GRACE_MS
 from reconciler.alarms.stalled_operation_rules import STALL_THRESHOLD_MS
 from reconciler.executor.leader.admission.deploy_operations import (
@@ -353,3 +354,17 @@ def test_acme_outage_ends_when_no_host_needs_a_certificate(cluster: PlanningClus
     assert list(active_alarms(cluster)) == ["certificate:authority"]
     cluster.deploy(make_service("web"))
     assert active_alarms(cluster) == {}
+
+
+@pytest.mark.parametrize(("first_exit_code", "is_blamed"), [(0, True), (3, False)])
+def test_task_names_no_change_that_came_after_it_began_to_fail(
+    cluster: PlanningCluster, first_exit_code: int, is_blamed: bool
+) -> None:
+    deploy_task(cluster, TASK)
+    end_run(cluster, start_run(cluster, TASK), first_exit_code)
+    run = start_run(cluster, TASK)
+    cluster.submit(c.DrainNode("node-1"))
+    end_run(cluster, run, 3)
+    alarm = active_alarms(cluster)["task:job"]
+    change = find_last_change_before_each_alarm(cluster.state, [alarm]).get(alarm.id)
+    assert bool(change and change.kind == "drain") == is_blamed
