@@ -148,7 +148,8 @@ def _advise_on_failed_test(state: State, volume: str) -> str:
         )
     if (policy := find_backup_policy(state, volume)) and policy.backup.check:
         advice = f"if `check` failed on sound data, correct that command; otherwise, {advice}"
-    if verified := find_newest_verified_backup(state.backups[volume]):
+    verified = find_newest_verified_backup(state.backups[volume])
+    if verified and verified not in state.backups[volume].missing:
         advice += f"; the newest verified backup: mill volume restore {volume} --at {verified}"
     return advice
 

@@ -258,8 +258,8 @@ def build_node_action_buttons(node: NodeRow, drain: NodeForecastRow | None) -> l
     if drain is not None:
         steps = [f"{key} cannot move, and stays: {why}." for key, why in drain.stranded.items()]
         steps += (f"{outage}." for outage in drain.outages)
-        if not drain.stranded:
-            steps.insert(0, "The other nodes can take everything that runs on this node.")
+        rest = "everything else" if drain.stranded else "everything"
+        steps.append(f"The other nodes can take {rest} that runs on this node.")
     return [
         ActionButton(
             name="Drain",

@@ -17,6 +17,10 @@ from tests.ui.stack_browser import browse_stack
 
 pytestmark = [pytest.mark.browser, pytest.mark.slow]
 
+NAME_IS_ON_ONE_LINE_JS = """var range = new Range();
+range.selectNodeContents(main.querySelector('[aria-labelledby=data] .icon + span'));
+range.getClientRects().length === 1"""
+
 
 @pytest.fixture(params=[1280, 390], ids=["laptop", "phone"])
 def tab(chromium: BrowserTab, request: pytest.FixtureRequest) -> Iterator[BrowserTab]:
@@ -123,6 +127,8 @@ def test_restore_names_its_backup_and_its_button_undoes_it(tmp_path: Path, tab: 
         apps.add_note("saved")
         apps.mill("volume backup data")
         apps.add_note("later")
+        assert "data\nbacked up" in browser.open("/")
+        assert tab.evaluate(NAME_IS_ON_ONE_LINE_JS)
         assert "the next is due at" in browser.open("/volumes")
         backup = re.search(r"with the data from (backup \w+)", browser.open_form("/restore"))[1]
         text = replace_data()
@@ -141,9 +147,13 @@ def test_silence_has_an_author_and_a_reason_and_each_one_can_be_ended(
     tmp_path: Path, tab: BrowserTab
 ) -> None:
     with running_stack(tmp_path) as stack, browse_stack(stack, tab) as browser:
+        stack.user.read("mill maintenance on web")
         stack.faults["blog", "v1"] = Fault("crash")
         stack.crash("blog")
         stack.wait_until(lambda: "service:blog" in stack.user.read("mill alarms -q"), "an alarm")
+        browser.open("/")
+        box = "main.querySelector('{}').getBoundingClientRect()".format
+        assert tab.evaluate(f"{box('.note')}.bottom <= {box('.status-summary.outage')}.top")
         for path in ("/", "/services/blog"):
             browser.open(path)
             assert tab.evaluate("""!!main.querySelector('[href="/alarms#service:blog"]')""")

@@ -318,6 +318,7 @@ def _build_volume_row(
             backups.newest_snapshot.at_ms if backups.newest_snapshot else 0
         ),
         spared_backup=find_backup_kept_beyond_limit(state, record.name) or UNSET,
+        missing_backups=backups.missing or UNSET,
         tried=bool(verified := find_newest_verified_backup(backups)),
         readable=verified != find_newest_verified_backup(backups, or_readable=True),
         next_backup=responses.format_optional_timestamp(

@@ -11,6 +11,8 @@ from msgspec.structs import replace
 
 from reconciler.alarms.inputs import AlarmEvaluationInputs
 from reconciler.alarms.volume_rules import evaluate_backup_alarms
+from reconciler.api.server.handlers.volumes import _build_volume_row
+from reconciler.cli.commands.volumes import _volume_row
 from reconciler.executor.agent.container_runtime_interface import ContainerStartError
 from reconciler.executor.leader.volumes import automatic_verification
 from reconciler.executor.leader.volumes.automatic_verification import AutomaticVerificationLoop
@@ -337,6 +339,9 @@ async def test_missing_backup_raises_an_alarm_that_a_new_backup_ends(
         path.rename(backup_harness.node.store / path.name)
     await backup_harness.run_job(found_by)
     assert site.list_alarms() == ["backup:db:missing"]
+    state = backup_harness.cluster.ledger.state
+    row = _build_volume_row(state, state.volumes["db"], None, {}, state.time_ms)
+    assert _volume_row(row)[-1].endswith("; 1 missing from the store")
     await site.back_up()
     await site.back_up()
     assert site.list_alarms() == []
