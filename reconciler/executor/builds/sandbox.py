@@ -21,6 +21,7 @@ from pathlib import Path
 import structlog
 
 from reconciler import build_python_environment
+from reconciler.buildkitd.compiler import is_being_installed
 from reconciler.errors import MillError
 from reconciler.executor.builds.network_error_hints import ISOLATION_HINT, diagnose_machine_network
 from reconciler.executor.containerd.apparmor import HOST_APPARMOR
@@ -46,7 +47,6 @@ from reconciler.util.disposable_processes import start_disposable_process
 from reconciler.util.files import write_private_file
 from reconciler.util.processes import CGROUP_ROOT
 from reconciler.util.sizes import format_approximate_size
-lazy from reconciler.buildkitd.compiler import is_being_installed
 
 log = structlog.get_logger()
 
