@@ -27,13 +27,18 @@ def test_login_of_a_compose_database_is_not_guessed(tmp_path, driver, image, var
 @pytest.mark.parametrize(
     ("driver", "options", "expected"),
     [
-        ("psycopg", [], ["--databases to add", "--tls for HTTPS"]),
-        ("psycopg", ["--databases"], ["--tls for HTTPS", "mill volume store"]),
+        ("psycopg", [], ["--databases to add", "--tls to require HTTPS"]),
+        ("psycopg", ["--databases"], ["--tls to require HTTPS", "mill volume store"]),
         ("", ["--databases", "--tls"], ["found no database"]),
     ],
 )
 def test_summary_names_only_the_steps_that_remain(tmp_path, driver, options, expected):
     output = generate(tmp_path, pip(driver), *options)
-    texts = ("--databases to add", "--tls for HTTPS", "mill volume store", "found no database")
+    texts = (
+        "--databases to add",
+        "--tls to require HTTPS",
+        "mill volume store",
+        "found no database",
+    )
     assert [text for text in texts if text in output] == expected
     assert ("mill certificates set" in output) == ("--tls" in options)

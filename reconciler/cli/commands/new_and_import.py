@@ -437,7 +437,7 @@ def _print_scaffold_summary(
     elif options.databases and result.needs_no_other_database:
         click.echo("  note: --databases found no database to add")
     hints = [] if options.databases else ["--databases to add the app's databases"]
-    hints += [] if options.tls else ["--tls for HTTPS"]
+    hints += [] if options.tls else ["--tls to require HTTPS"]
     if hints:
         click.echo(f"  note: run it again with --force and {', or '.join(hints)}")
     steps = [f"mill secret set {name}" for name in result.secrets]
