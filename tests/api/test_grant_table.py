@@ -212,6 +212,7 @@ FORMS = {
     "/sources/{source}/rollback/ffff/d-0": "change",
     "/sources/{source}/resume": "change",
     "/tasks/{job}/spawn": "change",
+    "/tasks/{run}/stop": "change",
     "/tasks/{job}/pause": "change",
     "/tasks/{job}/unpause": "change",
     "/sources/{source}/sync": "approve",
@@ -506,6 +507,7 @@ async def test_web_ui_offers_and_admits_only_what_one_grant_covers(
             path = fill_in(form, projects, source)
             expected = "approve=true" if "/release/" in path else "99"
             fields = {"expected": expected, "replicas": "1", "typed": "data", "page": "/login"}
+            fields["duration"] = "1h"
             request = browser.build_request(
                 "POST", path, data=fields, headers=same_origin_headers(browser)
             )
