@@ -75,9 +75,10 @@ use one are in as few lanes as the total duration allows.
 """
 LANES = {
     **CLUSTER_LANES,
-    "git": ("git", "releases"),
+    "releases": ("releases",),
     "simulations": ("executor/leader/deploy/test_leader_dies.py", "sim", "growth", "side_effects"),
     "executor": ("executor",),
+    "git": ("git",),
     DEFAULT_LANE: (),
     "containers": ("executor/containerd", "executor/agent/logs", "net"),
     "edge": ("edge", "pki"),
@@ -92,8 +93,8 @@ CORES = len(os.sched_getaffinity(0))
 SLOWEST_TESTS_SHOWN = 25
 MAX_RETRIED_FAILURES = 2
 """Failed tests are only retried if a run has at most this many."""
-LANE_TIMEOUT_S = 2700.0
-"""A lane that takes longer than this is considered hung."""
+LANE_TIMEOUT_S = 5400.0
+"""A lane that takes longer than this is considered hung. A shared machine can be twice as slow."""
 CLEANUP_TIMEOUT_S = 120.0
 """The time that interrupted lanes get, concurrently, to remove their containers."""
 PROGRESS_INTERVAL_S = 30.0
