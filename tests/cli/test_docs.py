@@ -26,7 +26,9 @@ def find_printed_paths(tree):
     """Return the paths of the manual in a tree's messages and help texts."""
     sources = [path for path in (tree / "reconciler").rglob("*") if path.suffix in (".py", ".html")]
     pattern = r"\bdocs/[\w/.-]+\.md(?:#[\w-]+)?"
-    return {path for source in sources for path in re.findall(pattern, source.read_text())}
+    # A module's docstring is for contributors, and is never printed.
+    texts = (re.sub(r'(?s)\A""".*?"""', "", source.read_text()) for source in sources)
+    return {path for text in texts for path in re.findall(pattern, text)}
 
 
 def test_list_has_each_page_for_users_and_none_for_developers(offline):

@@ -461,7 +461,7 @@ def format_token_scope(
 ) -> str:
     """Format a token's grants, or else its services. Return "" if it is not limited."""
     grants = "; ".join(grant.description for grant in token.grants or ())
-    if getattr(token, "reads_everything", False):
+    if not isinstance(token, CreateTokenResponse) and token.reads_everything:
         grants += "; role read for all projects"
     return grants or separator.join(token.services)
 
