@@ -123,6 +123,9 @@ def test_heir_without_a_watch_gets_none_but_a_failure_is_reported(
         else:
             site.configure(heir, "blog")
             assert site.find_deploy(site.release("v3", "blog")).watch_result is None
+        if heir != "rollback":  # which has a watch of its own
+            stack.wait_until(lambda: bool(site.state.oldest_watched_deploy_id), "it has reopened")
+            assert "can roll back" not in stack.run("mill status").stdout
         stack.settle()
         assert count_reverts(site) == 0
         assert stack.show()["watch"]["result"] == ("interrupted" if is_bad else "passed")

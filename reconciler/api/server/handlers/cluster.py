@@ -182,7 +182,7 @@ def _build_volume_work_rows(
 def build_post_deploy_watch_rows(state: State) -> tuple[PostDeployWatchRow, ...]:
     """Return an API row for each deploy whose new version is still being monitored for failures.
 
-    During this watch period, the old replicas are kept on standby for a quick revert.
+    A row promises a rollback, so a reopened watch that can only report a failure has none.
     """
     return tuple(
         PostDeployWatchRow(
@@ -192,6 +192,7 @@ def build_post_deploy_watch_rows(state: State) -> tuple[PostDeployWatchRow, ...]
             failure=deploy.pending_revert.failure.reason if deploy.pending_revert else UNSET,
         )
         for deploy in state.deploys_in_post_deploy_watch()
+        if deploy.revertible_changes
     )
 
 
