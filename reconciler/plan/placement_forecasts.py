@@ -125,7 +125,7 @@ def _reserve(
     request: PlacementRequest,
     spread: Counter[str],
 ) -> str:
-    """Reserve capacity for a request in both pools, and return "", or else why it does not fit."""
+    """Reserve capacity for a request. Return why it does not fit, or "" if it does."""
     is_preview = is_preview_workload(*specs)
     result = pools[is_preview].reserve_replicas(request, 1, spread, frozenset())
     if isinstance(result, CapacityShortage):

@@ -8,7 +8,11 @@ from reconciler.fsm.deploy_ids import deploy_order
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy
 from reconciler.plan.releases.history import find_release_history, has_taken_effect
-from reconciler.plan.releases.watch_tracker import CommitWatch, decides_result, find_service_result
+from reconciler.plan.releases.watch_tracker import (
+    CommitWatch,
+    find_service_result,
+    supersedes_watch,
+)
 
 
 def find_watches_of_commits(state: State, source: str) -> dict[str, CommitWatch]:
@@ -29,7 +33,7 @@ def list_interrupted_watches(state: State) -> list[CommitWatch]:
     for deploy in sorted(state.deploys.values(), key=deploy_order, reverse=True):
         names = unseen & {*(change.service for change in deploy.changes), *deploy.inherited}
         if names and has_taken_effect(deploy) and not (deploy.is_reverted or deploy.is_revert):
-            unseen -= {name for name in names if decides_result(state, deploy, name)}
+            unseen -= {name for name in names if supersedes_watch(state, deploy, name)}
             last_watches |= dict.fromkeys(names - unseen, deploy)
     services: dict[str, list[str]] = {}
     for name, deploy in sorted(last_watches.items()):

@@ -79,7 +79,7 @@ class WatchTracker:
         for name in (*_list_replaced_services(deploy, self._source), *deploy.inherited):
             if find_service_result(self._state, deploy, name):
                 self.last_watches[name] = deploy
-            elif decides_result(self._state, deploy, name):
+            elif supersedes_watch(self._state, deploy, name):
                 self.last_watches.pop(name, None)
         if is_commit:
             self._commit = origin.commit
@@ -159,7 +159,7 @@ def find_service_result(state: State, deploy: Deploy, service: str) -> WatchResu
     return "interrupted" if is_shown else None
 
 
-def decides_result(state: State, deploy: Deploy, service: str) -> bool:
+def supersedes_watch(state: State, deploy: Deploy, service: str) -> bool:
     """Return True if a deploy's watch, or its lack of one, supersedes a service's earlier watch."""
     change = deploy.find_service_change(service)
     if service not in deploy.inherited and not (change and is_replacement(change)):
