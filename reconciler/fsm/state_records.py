@@ -1052,8 +1052,8 @@ class WatchHandover(ImmutableRecord, frozen=True, kw_only=True, rename={"heir": 
     failures: tuple[HandedOverFailure, ...] = ()
     passed: tuple[str, ...] = ()
     ended_ms: int = 0
-    only_reports: bool = ignorable_by_older_nodes(False)
-    """An earlier heir has already ended its rollback."""
+    only_reports: bool | None = ignorable_by_older_nodes(None)
+    """Whether an earlier heir has already ended its rollback. None if 0.22.0 ended the watch."""
 
 
 class ReplacedVersions(ImmutableRecord, frozen=True):

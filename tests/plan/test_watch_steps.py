@@ -9,7 +9,12 @@ from msgspec.structs import replace
 
 from reconciler.fsm.commands import EndDeployWatch, ResumeDeployWatch
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import DeployFailure, PendingRevert, WatchHandover
+from reconciler.fsm.state_records import (
+    DeployFailure,
+    PendingRevert,
+    ReplacedVersions,
+    WatchHandover,
+)
 from reconciler.plan.stored_reasons import get_failure_kind
 from reconciler.plan.watch.reopening import make_reopening_commands
 from reconciler.plan.watch.revert_plan import RevertPlan
@@ -95,6 +100,20 @@ def test_watch_that_an_older_leader_carried_on_reopens_only_to_report(inherited,
     else:
         assert isinstance(command, EndDeployWatch)
         assert command.handover.until_ms == 0
+
+
+@pytest.mark.parametrize(("only_reports", "can_go_back"), [(False, True), (None, False)])
+def test_upgrade_lets_no_watch_roll_back_that_could_not_before(only_reports, can_go_back) -> None:
+    state = with_later_deploy(HANDED_OVER, RUNNING | {"deploy.outcome": "rolled_back"})
+    deploy = state.deploys[DEPLOY]
+    deploy = replace(
+        deploy,
+        handover=replace(deploy.handover, only_reports=only_reports),
+        replaced_versions=ReplacedVersions(deploy.before, (), ()),
+    )
+    state = replace(state, deploys={**state.deploys, DEPLOY: deploy})
+    *_, command = make_reopening_commands(state, deploy)
+    assert bool(command.watch.changes) == can_go_back
 
 
 def test_watch_stays_ended_while_a_node_is_too_old_to_reopen_it() -> None:

@@ -96,7 +96,9 @@ def make_reopening_commands(state: State, deploy: Deploy) -> list[AnyCommand]:
         closed = replace(handover, until_ms=0, ended_ms=state.time_ms)
         return [EndDeployWatch(deploy.id, handover=closed)]
     deploys = _list_release(state, deploy) if heir.committed else [deploy]
-    if heir_stays or handover.only_reports or (heir is deploy and not deploys[1:]):
+    # A watch that 0.22.0 ended went back only after its heir's revert, and an upgrade keeps that.
+    only_reports = not heir.committed if handover.only_reports is None else handover.only_reports
+    if heir_stays or only_reports or (heir is deploy and not deploys[1:]):
         deploys = []
     names = {c.service for item in deploys for c in item.changes if c.action != "unchanged"}
     steps = list(filter(None, (_plan_step_back(state, deploys, name) for name in sorted(names))))
