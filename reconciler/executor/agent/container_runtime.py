@@ -80,7 +80,12 @@ from reconciler.executor.containerd.oci_runtime_spec import (
     resolve_container_argv,
 )
 from reconciler.executor.containerd.process_tree import POSTGRES_PROGRAMS
-from reconciler.executor.containerd.pull import get_declared_volumes, list_images, remove_image
+from reconciler.executor.containerd.pull import (
+    PulledImage,
+    get_declared_volumes,
+    list_images,
+    remove_image,
+)
 from reconciler.executor.containerd.sent_signals import get_bundle_dir
 from reconciler.executor.rpc.messages import (
     MAX_TAIL_LINES,
@@ -119,6 +124,8 @@ OOM_EVENT_WAIT_S = 0.3
 """How long to wait for an OOM event, which may arrive just after the exit."""
 PROBE_COMMAND_START_S = 10.0
 """How long containerd may take to start a health command, which is not the container's time."""
+JUST_PULLED_S = 0.5
+"""A start that follows a pull this closely does not ask containerd for the image again."""
 PROGRESS_INTERVAL_S = 0.2
 TMPFS_BYTES = 64 << 20
 WORKLOAD_ERROR_MESSAGES = (
@@ -197,6 +204,7 @@ class NodeContainerRuntime:
         self._key = cluster_key
         self._exec_sessions = exec_sessions
         self._oom_killed: set[str] = set()
+        self._just_pulled: dict[tuple[str, str], PulledImage] = {}
         self._exited: set[str] = set()
         self._unused_logs = UnusedResourceTracker()
         self._unused_images = UnusedResourceTracker()
@@ -242,7 +250,8 @@ class NodeContainerRuntime:
             network = asyncio.create_task(self._ensure_network(request))
             logging = asyncio.create_task(self._start_logging(request))
             setup += network, logging
-            image = await self._images.ensure_pulled(
+            just_pulled = self._just_pulled.get((request.image, request.digest))
+            image = just_pulled or await self._images.ensure_pulled(
                 request.image, request.digest, self._decrypt_auth(request.auth), lambda *_: None
             )
             fifos = self._logs.output_fifo_paths(request.alloc)
@@ -648,6 +657,8 @@ class NodeContainerRuntime:
                 )
             )
         else:
+            self._just_pulled[image, digest] = pulled
+            loop.call_later(JUST_PULLED_S, self._just_pulled.pop, (image, digest), None)
             send_report(
                 PullReport(
                     image=image,
