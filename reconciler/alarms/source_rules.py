@@ -124,8 +124,10 @@ def _find_source_alarm(state: State, source: Source, now_ms: int) -> Alarm | Non
         return None
     summary = f"source {name} is {source.status}"
     obstacle = next(iter(build_obstacle_rows(list_source_obstacles(state, source))), None)
-    choices = advise_release(source, obstacle.describe_choices()) if obstacle and not step else ""
-    reason = _summarize_reason(advise_release(source, source.reason))
+    choices = (
+        advise_release(state, source, obstacle.describe_choices()) if obstacle and not step else ""
+    )
+    reason = _summarize_reason(advise_release(state, source, source.reason))
     reason = reason or "its latest commit is not deployed yet"
     if source.status == "deploying":
         reason = f"{reason} is retrying after an earlier problem"
@@ -137,7 +139,7 @@ def _find_source_alarm(state: State, source: Source, now_ms: int) -> Alarm | Non
         hint = f"see the reason and the steps in: mill git show {name}"  # it has no credentials
     if obstacle and choices:
         fix = hint if source.status == "failing" else obstacle.fix or hint
-        hint = advise_release(source, replace(obstacle, fix=fix).describe_choices())
+        hint = advise_release(state, source, replace(obstacle, fix=fix).describe_choices())
     return Alarm(
         kind=AlarmKind.SOURCE,
         subject=name,
@@ -221,7 +223,7 @@ def _approval_alarms(state: State, source: Source) -> Iterator[Alarm]:
         impact=hotfixed and f"a hotfix of {hotfixed} is running; the plan says what happens to it",
         command=f"mill plan --source {source.name} --commit {verdict.commit}",
         hint=f"review the release, then {f'have {approvers} ' if approvers else ''}run: "
-        + advise_release(source, f"mill git approve {source.name} --commit {commit}"),
+        + advise_release(state, source, f"mill git approve {source.name} --commit {commit}"),
     )
 
 

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from reconciler.errors import Unprocessable
 from reconciler.fsm import commands as c
+from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Source
 from reconciler.git.forges.commit_status_reporter import (
     CommitStatus,
@@ -103,7 +104,7 @@ def test_success_status_includes_latest_receipt_hash() -> None:
 
 def test_preview_status_includes_link() -> None:
     commit_status = current_commit_status(
-        replace(APP_SOURCE, status="synced"), "https://login.preview.example.com/"
+        State(), replace(APP_SOURCE, status="synced"), "https://login.preview.example.com/"
     )
     assert commit_status is not None
     for kind in ("github", "gitlab", "gitea"):
@@ -114,9 +115,11 @@ def test_preview_status_includes_link() -> None:
 
 
 def test_no_status_if_source_is_unreachable_or_lacks_head_or_forge() -> None:
-    assert current_commit_status(replace(APP_SOURCE, status="unreachable")) is None
-    assert current_commit_status(replace(APP_SOURCE, status="synced", head="")) is None
-    assert current_commit_status(replace(APP_SOURCE, status="synced", forge_kind="")) is None
+    assert current_commit_status(State(), replace(APP_SOURCE, status="unreachable")) is None
+    assert current_commit_status(State(), replace(APP_SOURCE, status="synced", head="")) is None
+    assert (
+        current_commit_status(State(), replace(APP_SOURCE, status="synced", forge_kind="")) is None
+    )
 
 
 async def test_each_status_change_is_sent_once_even_after_forge_failure(

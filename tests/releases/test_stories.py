@@ -38,6 +38,9 @@ REGRESSIONS = {
     "rolled_back_commit_loses_its_success_after_the_head_has_moved": (
         "build; stage web-500+worker; stage readme; stage readme"
     ),
+    "advised_approval_is_not_refused_for_a_rolled_back_secret": (
+        "push wrong-prod-key; approve; push web; follow-advice 2"
+    ),
     "suspended_source_suggests_no_sync": (
         "push web-500; push readme; suspend staging; follow-advice"
     ),

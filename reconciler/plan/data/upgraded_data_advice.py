@@ -68,7 +68,7 @@ def advise_on_service_left_down(state: State, name: str) -> str:
     forward = f"deploy {new.image} again"
     source = state.sources.get(state.services[name].owner)
     if source is not None and source.head in source.quarantined:
-        retry = advise_release(source, f"mill git sync {source.name} --retry")
+        retry = advise_release(state, source, f"mill git sync {source.name} --retry")
         forward += f" (push a fix, or run: {retry})"
     return _describe_recovery_options(state, spec, spec.image, live.digest, new.image, forward)
 

@@ -245,8 +245,8 @@ def find_next_step_for_source(state: State, source: Source) -> NextStep | None:
             _format_command_to_restore_variables(source, live.variables),
         )
     situation = f"source {name} is {_describe_hold_and_outcome(state, source)}"
-    end_now = describe_end_of_hold(source)
-    end_later = describe_end_of_hold(source, after_fix=True)
+    end_now = describe_end_of_hold(state, source)
+    end_later = describe_end_of_hold(state, source, after_fix=True)
     # A resume releases the head of the branch, whichever commit the gates have selected.
     hold = source.hold
     source = replace(source, head=find_branch_head(source))

@@ -8,16 +8,19 @@ from __future__ import annotations
 import re
 
 from reconciler.fsm.apply_release_gates import find_gate_verdict_of_waiting_commit
+from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Source
+from reconciler.plan.releases.history import find_release_history
 
 RELEASED_KINDS = frozenset({"approval", "hold", "failed", "cancelled", "repeat"})
 """The obstacles that a release frees. Any other makes it fail."""
 
 
-def find_release_command(source: Source) -> str:
+def find_release_command(state: State, source: Source) -> str:
     """Return the command that releases a source's head, or "" if it might be refused now.
 
-    If only an approval is missing, the command names the commit, and so needs no terminal.
+    If only an approval is missing, the command names the commit, and so needs no terminal. A commit
+    is not planned before its gates open, so a secret that was rolled back may still need a retry.
     """
     waiting = find_gate_verdict_of_waiting_commit(source)
     kinds: set[str] = {item.kind for item in source.obstacles}
@@ -27,7 +30,8 @@ def find_release_command(source: Source) -> str:
         kinds.update(gate.gate for gate in waiting.states if not gate.is_open)
     if source.is_suspended or kinds - RELEASED_KINDS or _are_gates_unknown(source):
         return ""
-    if kinds == {"approval"} and source.hold is None:
+    may_need_retry = find_release_history(state, source.name).rolled_back_secrets
+    if kinds == {"approval"} and source.hold is None and not may_need_retry:
         return f"mill git release {source.name} --commit {source.head[:7]}"
     return f"mill git release {source.name}"
 
@@ -42,9 +46,9 @@ def _are_gates_unknown(source: Source) -> bool:
     return is_stale and source.gates is not None and bool(source.gates.window)
 
 
-def advise_release(source: Source, text: str) -> str:
+def advise_release(state: State, source: Source, text: str) -> str:
     """Return a text with `mill git release` instead of each command that it can replace now."""
-    if "mill git " not in text or not (command := find_release_command(source)):
+    if "mill git " not in text or not (command := find_release_command(state, source)):
         return text
     name = re.escape(source.name)
     # The advice for an approval stays tied to its commit.
@@ -56,20 +60,20 @@ def advise_release(source: Source, text: str) -> str:
     return re.sub(rf"mill git (?:{replaced})(?![\w-]| --)", command, text)
 
 
-def advise_release_after_push(source: Source, text: str) -> str:
+def advise_release_after_push(state: State, source: Source, text: str) -> str:
     """Like `advise_release`, but also name the release that follows the commit's stage or checks.
 
     A commit that was just pushed has not passed those yet. Only an approval can precede a window.
     """
-    text = advise_release(source, text)
+    text = advise_release(state, source, text)
     if source.gates is None or source.gates.window or source.hold:
         return text
     return text.replace("(mill git approve ", "(afterwards, run: mill git release ")
 
 
-def describe_end_of_hold(source: Source, *, after_fix: bool = False) -> str:
+def describe_end_of_hold(state: State, source: Source, *, after_fix: bool = False) -> str:
     """Return the verb phrase for ending a source's hold, now or once a fix has been pushed."""
-    if find_release_command(source) or (after_fix and not source.is_suspended):
+    if find_release_command(state, source) or (after_fix and not source.is_suspended):
         return f"deploy with mill git release {source.name}{describe_who_may_end_hold(source)}"
     return "resume the source"
 

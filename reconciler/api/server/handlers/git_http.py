@@ -776,13 +776,14 @@ class GitPushSession(msgspec.Struct, frozen=True):
                     if source.tags
                     else "the branch was updated, so push a fix"
                 )
-                current = self.backend.ledger.state.sources.get(source.name, source)
+                state = self.backend.ledger.state
+                current = state.sources.get(source.name, source)
                 if current.hold is not None:
                     advice = (
                         f"the push was stored; to deploy it, run: mill git resume {source.name}"
                     )
                 return self._make_status(
-                    advise_release(current, reason), advise_release(current, advice)
+                    advise_release(state, current, reason), advise_release(state, current, advice)
                 )
         return ""
 
@@ -856,7 +857,7 @@ class GitPushSession(msgspec.Struct, frozen=True):
                 )
                 return ""
             if reason := describe_wait_of_pushed_commit(source, commit):
-                reason = advise_release_after_push(source, reason)
+                reason = advise_release_after_push(state, source, reason)
                 self.hook.send_message(f"  {name} is gated: {sanitize_line(reason)}")
                 return ""
             if source.head == commit:

@@ -94,7 +94,7 @@ class PipelineRowBuilder:
         head = find_branch_head(source)
         live = find_release_history(state, name).live
         preview = state.preview_sources.get(name)
-        waiting = build_waiting_commit_row(source)
+        waiting = build_waiting_commit_row(state, source)
         step = find_next_step_for_stage(state, source)
         watch = find_watches_of_commits(state, name).get(span.live)
         candidates = dict.fromkeys((head, waiting.commit if waiting else head))

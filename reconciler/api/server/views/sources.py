@@ -119,7 +119,7 @@ def build_source_row(source: Source, state: State, backend: ApiServerDependencie
         conditions=tuple(map(_build_condition_row, conditions)),
         obstacles=obstacles or UNSET,
         next_release=next_release or UNSET,
-        release_command=(find_release_command(source) if next_release else "") or UNSET,
+        release_command=(find_release_command(state, source) if next_release else "") or UNSET,
         head=source.head,
         applied=live,
         next_poll=responses.format_optional_timestamp(next_ms),
@@ -143,7 +143,7 @@ def build_source_row(source: Source, state: State, backend: ApiServerDependencie
         )
         or UNSET,
         gates=build_gates_row(source),
-        gated=build_waiting_commit_row(source),
+        gated=build_waiting_commit_row(state, source),
         out_of_sync=list_out_of_sync_workloads(state, source) or UNSET,
         release=build_release_row(history.live) if history.live else UNSET,
         running=tuple(list_workloads_running_release(state, source)) or UNSET,
@@ -297,7 +297,7 @@ def build_gates_row(source: Source) -> ReleaseGatesRow | UnsetType:
     )
 
 
-def build_waiting_commit_row(source: Source) -> GatedCommitRow | UnsetType:
+def build_waiting_commit_row(state: State, source: Source) -> GatedCommitRow | UnsetType:
     """Return the commit that waits at a source's gates, or UNSET if none does."""
     verdict = find_gate_verdict_of_waiting_commit(source)
     if verdict is None:
@@ -306,13 +306,13 @@ def build_waiting_commit_row(source: Source) -> GatedCommitRow | UnsetType:
     traffic = find_stage_traffic(source, verdict.commit)
     stage = source.gates.after if source.gates else ""
 
-    def build_state_row(state: GateState) -> GateStateRow:
-        if state.gate == "approval" and approval:  # it may be newer than the verdict
+    def build_state_row(gate: GateState) -> GateStateRow:
+        if gate.gate == "approval" and approval:  # it may be newer than the verdict
             return GateStateRow(gate="approval", open=True, detail=f"approved by {approval.by}")
-        detail = advise_release(source, state.detail)
-        if state.gate == "after" and traffic:
+        detail = advise_release(state, source, gate.detail)
+        if gate.gate == "after" and traffic:
             detail += f" ({describe_stage_traffic(stage, traffic)})"
-        return GateStateRow(gate=state.gate, open=state.is_open, detail=detail)
+        return GateStateRow(gate=gate.gate, open=gate.is_open, detail=detail)
 
     return GatedCommitRow(
         commit=verdict.commit,
