@@ -41,6 +41,9 @@ REGRESSIONS = {
     "advised_approval_is_not_refused_for_a_rolled_back_secret": (
         "push wrong-prod-key; approve; push web; follow-advice 2"
     ),
+    "no_release_is_advised_for_a_failed_commit_while_staging_is_held": (
+        "push wrong-prod-key+worker; approve; rollback-source staging; rename; follow-advice 2"
+    ),
     "suspended_source_suggests_no_sync": (
         "push web-500; push readme; suspend staging; follow-advice"
     ),

@@ -11,6 +11,7 @@ from reconciler.fsm.apply_release_gates import find_gate_verdict_of_waiting_comm
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Source
 from reconciler.plan.releases.history import find_release_history
+from reconciler.plan.releases.promotion import find_promotable_commits
 
 RELEASED_KINDS = frozenset({"approval", "hold", "failed", "cancelled", "repeat"})
 """The obstacles that a release frees. Any other makes it fail."""
@@ -28,7 +29,7 @@ def find_release_command(state: State, source: Source) -> str:
         kinds.discard("busy")  # a hold that overtakes a commit's admission is recorded as that
     if waiting:
         kinds.update(gate.gate for gate in waiting.states if not gate.is_open)
-    if source.is_suspended or kinds - RELEASED_KINDS or _are_gates_unknown(source):
+    if source.is_suspended or kinds - RELEASED_KINDS or _are_gates_unknown(state, source):
         return ""
     may_need_retry = find_release_history(state, source.name).rolled_back_secrets
     if kinds == {"approval"} and source.hold is None and not may_need_retry:
@@ -36,14 +37,18 @@ def find_release_command(state: State, source: Source) -> str:
     return f"mill git release {source.name}"
 
 
-def _are_gates_unknown(source: Source) -> bool:
+def _are_gates_unknown(state: State, source: Source) -> bool:
     """Return True if the last poll has not read a gate that may be closed for the next commit."""
     verdict = source.gate_progress.verdict
     is_read = verdict is not None and verdict.commit == source.head
     if source.hold and verdict and is_read and verdict.branch_head not in ("", source.head):
         return True  # only the branch's head can end a hold, and the gates chose an earlier commit
     is_stale = not is_read or source.status == "failing" or source.head in source.quarantined
-    return is_stale and source.gates is not None and bool(source.gates.window)
+    if not (is_stale and source.gates):
+        return False
+    stage = source.gates.after
+    passed = find_promotable_commits(state, stage, state.time_ms).commits if stage else None
+    return bool(source.gates.window) or (passed is not None and source.head not in passed)
 
 
 def advise_release(state: State, source: Source, text: str) -> str:
