@@ -72,8 +72,6 @@ class DeployChecker:
             site = start.service.replace("worker", "web")
             starts = [earlier for earlier in earlier_starts if earlier.service == site]
             has_failed = any(item.version.fails_requests for item in starts[-MAX_RECENT_STARTS:])
-        elif not files.has_default_watch:
-            return False
         versions = {v for v in start.replaces if (has_failed if is_backend else v.fails_requests)}
         for earlier in reversed(earlier_starts):
             if earlier.service == start.service and earlier.version in versions:

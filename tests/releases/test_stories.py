@@ -44,6 +44,12 @@ REGRESSIONS = {
     "no_release_is_advised_for_a_failed_commit_while_staging_is_held": (
         "push wrong-prod-key+worker; approve; rollback-source staging; rename; follow-advice 2"
     ),
+    "repeated_approval_names_the_hold_and_no_rolled_back_commit": (
+        "push worker; approve; rollback-source prod to; push web-sick; approve; approve"
+    ),
+    "rollback_of_two_deploys_starts_the_old_version_again": (
+        "push wrong-prod-key; hurry; approve; set-mode prod b"
+    ),
     "suspended_source_suggests_no_sync": (
         "push web-500; push readme; suspend staging; follow-advice"
     ),
