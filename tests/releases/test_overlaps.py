@@ -16,6 +16,7 @@ from tests.releases.overlaps import Cell, check_cell
         ("single/in-place/hang/rollback-source", "explicit"),
         ("single/in-place/succeed/reboot", "explicit"),
         ("single/watched/fail/hotfix-hold", "default"),
+        ("gated/gate/hang/commit-same", "explicit"),
         ("gated/gate/succeed/commit-same", "explicit"),
         ("gated/gate/succeed/hotfix-hold", "explicit"),
     ],

@@ -12,6 +12,7 @@ from reconciler.fsm.statuses import WatchResult
 from reconciler.plan.releases.hotfix_overlaps import HotfixOverlapTracker
 from reconciler.plan.releases.watch_scope import (
     find_covered_change,
+    get_origin_of_service,
     has_passed_early,
     is_replacement,
     is_running,
@@ -147,6 +148,9 @@ def find_service_result(state: State, deploy: Deploy, service: str) -> WatchResu
         return None
     if deploy.is_reverted or not deploy.watch_ended_early:
         return deploy.watch_result
+    origin = get_origin_of_service(state, deploy, service)
+    if origin is not deploy and not origin.watch_ended_early:
+        return origin.watch_result  # it has reopened, because this watch was cut short
     if has_passed_early(state, deploy, service):
         return "passed"
     if deploy.awaits_heir and is_running(state, change):

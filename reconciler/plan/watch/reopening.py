@@ -91,7 +91,10 @@ def make_reopening_commands(state: State, deploy: Deploy) -> list[AnyCommand]:
     heir_stays = heir is not deploy and heir.committed and not heir.is_reverted
     unjudged = {*list_watched_services(state, deploy)}
     if heir_stays:
-        unjudged -= {*heir.inherited, *(c.service for c in heir.changes if is_replacement(c))}
+        unjudged -= {change.service for change in heir.changes if is_replacement(change)}
+        # If the heir's watch was cut short, what it has inherited is still owed a verdict.
+        if not heir.watch_ended_early or heir.handover:
+            unjudged -= {*heir.inherited}
     if not (unjudged and state.all_nodes_support_format(WATCH_DEFAULTS_FORMAT)):
         closed = replace(handover, until_ms=0, ended_ms=state.time_ms)
         return [EndDeployWatch(deploy.id, handover=closed)]
