@@ -50,6 +50,9 @@ REGRESSIONS = {
     "rollback_of_two_deploys_starts_the_old_version_again": (
         "push wrong-prod-key; hurry; approve; set-mode prod b"
     ),
+    "no_release_is_advised_for_a_commit_that_may_undo_a_hotfix": (
+        "push wrong-prod-key; hotfix web; set-mode prod c; follow-advice 1"
+    ),
     "suspended_source_suggests_no_sync": (
         "push web-500; push readme; suspend staging; follow-advice"
     ),

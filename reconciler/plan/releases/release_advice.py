@@ -11,6 +11,7 @@ from reconciler.fsm.apply_release_gates import find_gate_verdict_of_waiting_comm
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Source
 from reconciler.plan.releases.history import find_release_history
+from reconciler.plan.releases.hotfixes import list_hotfixed_workloads
 from reconciler.plan.releases.promotion import find_promotable_commits
 
 RELEASED_KINDS = frozenset({"approval", "hold", "failed", "cancelled", "repeat"})
@@ -21,7 +22,8 @@ def find_release_command(state: State, source: Source) -> str:
     """Return the command that releases a source's head, or "" if it might be refused now.
 
     If only an approval is missing, the command names the commit, and so needs no terminal. A commit
-    is not planned before its gates open, so a secret that was rolled back may still need a retry.
+    is not planned before its gates open, so it may still undo a hotfix, or need a retry for a
+    secret that was rolled back.
     """
     waiting = find_gate_verdict_of_waiting_commit(source)
     kinds: set[str] = {item.kind for item in source.obstacles}
@@ -30,6 +32,8 @@ def find_release_command(state: State, source: Source) -> str:
     if waiting:
         kinds.update(gate.gate for gate in waiting.states if not gate.is_open)
     if source.is_suspended or kinds - RELEASED_KINDS or _are_gates_unknown(state, source):
+        return ""
+    if "approval" in kinds and list_hotfixed_workloads(state, source.name):
         return ""
     may_need_retry = find_release_history(state, source.name).rolled_back_secrets
     if kinds == {"approval"} and source.hold is None and not may_need_retry:
