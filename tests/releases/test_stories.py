@@ -53,6 +53,9 @@ REGRESSIONS = {
     "no_release_is_advised_for_a_commit_that_may_undo_a_hotfix": (
         "push wrong-prod-key; hotfix web; set-mode prod c; follow-advice 1"
     ),
+    "advised_bypass_of_a_rolled_back_commit_is_also_a_retry": (
+        "push web-500; approve; follow-advice 0; follow-advice 0; follow-advice 1"
+    ),
     "suspended_source_suggests_no_sync": (
         "push web-500; push readme; suspend staging; follow-advice"
     ),

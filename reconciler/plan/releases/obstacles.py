@@ -269,7 +269,8 @@ def _iter_closed_gates(source: Source, candidate: CandidateCommit) -> Iterator[O
     if candidate.verdict is None or candidate.verdict.commit != commit:
         return
     for gate in candidate.verdict.states:
-        command = f"mill git sync {source.name} --now"
+        retry = " --retry" if commit in source.quarantined else ""
+        command = f"mill git sync {source.name} --now{retry}"
         if gate.gate == "approval":
             command = f"mill git approve {source.name} --commit {commit[:7]}"
         if not gate.is_open:
