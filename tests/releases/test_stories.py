@@ -56,6 +56,9 @@ REGRESSIONS = {
     "advised_bypass_of_a_rolled_back_commit_is_also_a_retry": (
         "push web-500; approve; follow-advice 0; follow-advice 0; follow-advice 1"
     ),
+    "suspended_source_suggests_no_rebuild": (
+        "build; hotfix web; rollback-source prod; stage worker; suspend staging; follow-advice 1"
+    ),
     "suspended_source_suggests_no_sync": (
         "push web-500; push readme; suspend staging; follow-advice"
     ),

@@ -112,6 +112,15 @@ def test_failed_rebuild_is_reported_once_and_is_not_retried(repo: Monorepo, step
     assert REPEAT not in "".join((*list_reports(repo), repo.run("mill alarms")))
 
 
+def test_suspended_source_advises_no_repeat_of_its_failed_rebuild(repo: Monorepo) -> None:
+    failed = fail_rebuild(repo)
+    repo.run("mill git suspend prod")
+    assert f"{failed} failed" in repo.run("mill git show prod")
+    assert REPEAT not in "".join((*list_reports(repo), repo.run("mill alarms", may_fail=True)))
+    repo.run("mill git resume prod")
+    assert REPEAT in repo.run("mill git show prod")
+
+
 def test_failed_rebuild_is_still_shown_after_a_commit_fails_and_both_failures_are_notified(
     repo: Monorepo,
 ) -> None:

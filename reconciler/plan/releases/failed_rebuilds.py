@@ -102,6 +102,8 @@ def describe_failed_rebuild(deploy: Deploy) -> str:
 
 
 def advise_repeating_rebuild(source: Source) -> str:
+    if source.is_suspended:
+        return "to repeat the rebuild, resume the source first"
     return f"to repeat the rebuild, run: mill git sync {source.name} --no-cache"
 
 

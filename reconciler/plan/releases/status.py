@@ -18,7 +18,7 @@ from reconciler.plan.releases.failed_rebuilds import find_failed_rebuild, summar
 from reconciler.plan.releases.history import find_release_history
 from reconciler.plan.releases.next_step import describe_hold_with_advice
 
-_SYNC_ADVICE_RE = re.compile(r"; [^;]*mill git sync [^;]*")
+_SYNC_ADVICE_RE = re.compile(r"[;.] (?:(?![;.] ).)*mill git sync [^;]*")
 
 
 class SourceCondition(msgspec.Struct, frozen=True):
@@ -30,15 +30,18 @@ class SourceCondition(msgspec.Struct, frozen=True):
     by: str = ""
 
 
+def without_refused_advice(source: Source, text: str) -> str:
+    """Return a recorded text without its advice to sync, which a suspended source refuses."""
+    return _SYNC_ADVICE_RE.sub("", text) if source.is_suspended else text
+
+
 def list_source_conditions(state: State, source: Source) -> list[SourceCondition]:
     """Return all conditions of a source, the most urgent first. There is at least one."""
     conditions = []
     if suspension := source.suspension:
         reason = format_stored_reason_for_display(suspension.reason)
         conditions.append(SourceCondition("suspended", reason, suspension.at_ms, suspension.by))
-    reason = format_stored_reason_for_display(source.reason)
-    if source.suspension:  # a suspended source refuses to sync
-        reason = _SYNC_ADVICE_RE.sub("", reason)
+    reason = without_refused_advice(source, format_stored_reason_for_display(source.reason))
     if source.status == "synced" and (rebuild := find_failed_rebuild(state, source)):
         reason = summarize_failed_rebuild(rebuild)
     polled = SourceCondition(source.status, reason, source.since_ms)

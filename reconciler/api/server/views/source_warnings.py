@@ -8,6 +8,7 @@ from reconciler.executor.leader.volumes.rescue_advice import list_status_warning
 from reconciler.fsm.state import State
 from reconciler.plan.releases.commit_progress import list_deploys_with_current_warnings
 from reconciler.plan.releases.history import find_release_history
+from reconciler.plan.releases.status import without_refused_advice
 from reconciler.plan.warning_labels import list_warning_labels
 from reconciler.util.containment import list_contained
 
@@ -41,6 +42,6 @@ def list_deploy_warnings(
         }
         for text in deploy.warnings:
             if text not in hidden and text not in seen:
-                warnings.append(prefix + text)
+                warnings.append(prefix + without_refused_advice(state.sources[source], text))
                 seen.add(text)
     return warnings
