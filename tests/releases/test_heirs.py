@@ -165,6 +165,27 @@ def test_watch_reopens_long_after_an_heir_has_taken_it_over(site: PlainSite) -> 
     assert site.find_deploy(commit).watch_result == "passed"
 
 
+@WATCHES
+@pytest.mark.parametrize("heirs", [1, 3])
+def test_inherited_service_is_judged_if_the_last_heir_fails_and_stays(
+    tmp_path: Path, watch: str, heirs: int
+) -> None:
+    with running_plain_site(tmp_path, watch) as site:
+        stack = site.stack
+        site.release("v2", "app", "blog")
+        stack.faults["blog", f"v{2 + heirs}"] = Fault("hang", 10)
+        for number in range(3, 3 + heirs):
+            site.release(f"v{number}", "blog")
+        stack.faults["blog", "v1"] = Fault("crash", 0.1)
+        stack.settle(900)
+        assert (stack.show()["watch"]["result"], count_reverts(site)) == ("interrupted", 0)
+        stack.faults.clear()
+        site.release("x-fix", "blog")
+        stack.settle()
+        assert list_versions(site) == ["v2", "v2", "x-fix"]
+        assert (stack.show()["watch"]["result"], site.list_alarms()) == ("passed", [])
+
+
 def test_inherited_worker_does_not_undo_a_hotfix(site: PlainSite) -> None:
     stack = site.stack
     stack.faults["worker", "v2"] = CRASH
