@@ -71,6 +71,8 @@ def _hide(access: LogAccess, value: Any, rights: _Rights) -> Any:
     match value:
         case str():
             return value if rights.values else hide_quotes(value)
+        case EventRow():
+            return value  # it is made of an `Event` whose values are hidden
         case Struct():
             rights = _find_rights(access, value, rights)
             value = _hide_own_fields(value, rights)
@@ -131,8 +133,7 @@ def _find_rights(access: LogAccess, row: Struct, parent: _Rights) -> _Rights:
             return _find_rights_to_workloads(access, names)
         case DeployReceipt():
             return _find_rights_to_workloads(access, [change.name for change in row.changed])
-        case HotfixBaseResponse() | LogExportPlan() | EventRow():
-            # The first has only the token's variables, and the last is made of a hidden `Event`.
+        case HotfixBaseResponse() | LogExportPlan():  # the first has only the token's variables
             return _EVERYTHING
         case _:
             return parent
