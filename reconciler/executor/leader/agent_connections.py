@@ -18,6 +18,7 @@ import grpc
 import msgspec
 import structlog
 
+from reconciler.executor.leader.alloc_status import AllocCondition, alloc_condition_from_report
 from reconciler.executor.leader.deploy_waiters import DeployWaiters
 from reconciler.executor.leader.suspect_nodes import (
     FailedWorkTracker,
@@ -50,7 +51,7 @@ from reconciler.executor.rpc.node_lag import NodeLag
 from reconciler.fsm.apply_volumes import spec_of_container
 from reconciler.fsm.node_versions import is_too_old
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import ENDED_STATUSES
+from reconciler.fsm.state_records import ENDED_STATUSES, Allocation
 from reconciler.language.spec import Workload
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.missing_containers import describe_missing_container
@@ -392,6 +393,14 @@ class AgentPool:
         """Return a node's agent only if its stream is open, so that its reports are current."""
         agent = self._agents.get(node)
         return agent if agent is not None and agent.connected else None
+
+    def get_report(self, alloc: Allocation) -> AllocReport | None:
+        """Return the latest report about an allocation, if its agent is connected."""
+        agent = self.get_if_connected(alloc.node)
+        return agent.allocs.get(alloc.id) if agent else None
+
+    def get_condition(self, alloc: Allocation) -> AllocCondition:
+        return alloc_condition_from_report(alloc, self.get_report(alloc))
 
     def all_connections(self) -> list[AgentConnection]:
         return [self._agents[name] for name in sorted(self._agents)]

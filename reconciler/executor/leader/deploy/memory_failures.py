@@ -8,7 +8,6 @@ from msgspec.structs import replace
 
 from reconciler.executor.leader.agent_connections import AgentPool
 from reconciler.executor.leader.memory_priority import runs_two_versions
-from reconciler.executor.rpc.messages import AllocReport
 from reconciler.fsm.allocation_index import find_allocs_of_service
 from reconciler.fsm.commands import WarnDeploy
 from reconciler.fsm.deploy_ids import deploy_number
@@ -24,7 +23,7 @@ def add_advice_on_full_node(
 ) -> DeployFailure:
     """Add advice to use `recreate` if the node ran out of memory while old containers ran."""
     alloc = state.allocations.get(failure.alloc)
-    report = _find_report(agents, alloc) if alloc else None
+    report = agents.get_report(alloc) if alloc else None
     if alloc is None or report is None or not report.was_node_full:
         return failure
     live = {old.service for old in state.active_allocs_on_node(alloc.node) if old.live}
@@ -65,7 +64,7 @@ def make_killed_version_warnings(
     }
 
     def was_killed(alloc: Allocation) -> bool:
-        report = _find_report(agents, alloc)  # the kill may not be recorded yet
+        report = agents.get_report(alloc)  # the kill may not be recorded yet
         is_reported = report is not None and (report.oom or report.oom_kills > alloc.oom_kills)
         return is_reported or alloc.id in killed_ids or alloc.oom_killed_ms >= deploy.started_ms
 
@@ -76,8 +75,3 @@ def make_killed_version_warnings(
         allocs = find_allocs_of_service(state.allocations, name)
         if any(was_killed(alloc) for alloc in allocs if alloc.revision == change.from_revision):
             yield WarnDeploy(deploy.id, describe_killed_version(name), killed_service=name)
-
-
-def _find_report(agents: AgentPool, alloc: Allocation) -> AllocReport | None:
-    agent = agents.get_if_connected(alloc.node)
-    return agent.allocs.get(alloc.id) if agent else None

@@ -188,11 +188,8 @@ class DrainController(msgspec.Struct):
         )
 
     def _may_serve(self, alloc: Allocation, now_ms: int) -> bool:
-        agent = self.agents.get_if_connected(alloc.node)
-        report = agent.allocs.get(alloc.id) if agent else None
-        return may_still_serve(
-            alloc, report, self.agents.service_traffic.get(alloc.service), now_ms
-        )
+        traffic = self.agents.service_traffic.get(alloc.service)
+        return may_still_serve(alloc, self.agents.get_report(alloc), traffic, now_ms)
 
     async def _retire(self, pair: DrainMove) -> None:
         await self.ledger.propose_command(

@@ -49,15 +49,21 @@ QueryNode = Callable[[str, ResponseCountsQuery], Awaitable[ResponseCountsReport]
 """Ask the named node for its counts. Raises MillError if it does not respond in time."""
 
 
-async def try_query_node(
-    query_node: QueryNode, node: str, query: ResponseCountsQuery
-) -> ResponseCountsReport | None:
-    """Return a node's counts, or None if it does not respond."""
-    try:
-        return await query_node(node, query)
-    except MillError as error:
-        log.debug("response_counts_unavailable", node=node, reason=error.what)
-        return None
+async def query_nodes(
+    query_node: QueryNode, nodes: Collection[str], query: ResponseCountsQuery
+) -> dict[str, ResponseCountsReport]:
+    """Return the counts of those nodes that respond."""
+
+    async def ask(node: str) -> ResponseCountsReport | None:
+        try:
+            return await query_node(node, query)
+        except MillError as error:
+            log.debug("response_counts_unavailable", node=node, reason=error.what)
+            return None
+
+    names = sorted(nodes)
+    reports = zip(names, await asyncio.gather(*map(ask, names)), strict=True)
+    return {name: report for name, report in reports if report is not None}
 
 
 def error_rate_limits_for_deploy(
@@ -77,7 +83,7 @@ def _find_switch_time_ms(state: State, watched: Deploy, service: str) -> int:
     return next((r.at_ms for r in revisions if r.deploy == origin.id), origin.ended_ms)
 
 
-def _list_live_nodes(state: State) -> set[str]:
+def list_live_nodes(state: State) -> set[str]:
     return {name for name, node in state.nodes.items() if node.status != "down"}
 
 
@@ -125,7 +131,7 @@ class DeployErrorRateMonitor:
         state = self._ledger.state
         for change, limit in error_rate_limits_for_deploy(state, self._deploy):
             if change.service == service and window_s > 0:
-                reports = await self._collect(change, _list_live_nodes(state), window_s=window_s)
+                reports = await self._collect(change, list_live_nodes(state), window_s=window_s)
                 return merge_response_counts(item.new for item in reports.values()), limit.percent
         return ResponseCounts(), 0
 
@@ -183,7 +189,7 @@ class DeployErrorRateMonitor:
         limit, the watch cannot pass until that node responds or is `down`.
         """
         state = self._ledger.state
-        nodes = _list_live_nodes(state)
+        nodes = list_live_nodes(state)
         window_s = ERROR_WINDOW_S
         if recovered_s := self._recovered_s.get(change.service):
             window_s = int(self._ledger.clock.monotonic() - recovered_s)
@@ -281,10 +287,4 @@ class DeployErrorRateMonitor:
             window_s=min(window_s, ERROR_WINDOW_S),
             with_visitors=True,
         )
-        names = sorted(nodes)
-        reports = await asyncio.gather(
-            *(try_query_node(self._query_node, name, query) for name in names)
-        )
-        return {
-            name: report for name, report in zip(names, reports, strict=True) if report is not None
-        }
+        return await query_nodes(self._query_node, nodes, query)

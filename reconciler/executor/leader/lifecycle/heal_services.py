@@ -562,13 +562,8 @@ class AllocHealingController(msgspec.Struct):
                 continue  # it has the mark only because it restarted just after its deploy's switch
             with contain("replacement", alloc.id):
                 agent = self.agents.get_if_connected(alloc.node)
-                report = agent.allocs.get(alloc.id) if agent else None
-                is_unhealthy = report is not None and alloc_condition_from_report(
-                    alloc, report
-                ) in (
-                    "sick",
-                    "ended",
-                )
+                report = self.agents.get_report(alloc)
+                is_unhealthy = self.agents.get_condition(alloc) in ("sick", "ended")
                 if agent is not None and is_leftover(self.ledger.state, alloc):
                     # Stop a leftover that a reboot has removed, to free its reservation. Keep a
                     # busy leftover, which carries the load of a replica that mill has stopped.

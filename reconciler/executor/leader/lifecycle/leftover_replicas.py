@@ -23,11 +23,7 @@ from reconciler.plan.stop_first import list_leftover_replicas, select_leftover_t
 
 def collect_reports(agents: AgentPool, allocs: Iterable[Allocation]) -> dict[str, AllocReport]:
     """Return the latest report about each allocation whose agent is connected."""
-    return {
-        alloc.id: report
-        for alloc in allocs
-        if (agent := agents.get_if_connected(alloc.node)) and (report := agent.allocs.get(alloc.id))
-    }
+    return {alloc.id: report for alloc in allocs if (report := agents.get_report(alloc))}
 
 
 def list_busy_ids(reports: Mapping[str, AllocReport]) -> set[str]:

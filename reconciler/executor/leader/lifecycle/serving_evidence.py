@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
-
 import msgspec
 
 from reconciler.executor.agent.http_error_counts import ResponseCountsQuery
 from reconciler.executor.leader.agent_connections import AgentPool
-from reconciler.executor.leader.alloc_status import alloc_condition_from_report
-from reconciler.executor.leader.lifecycle.error_rate_monitor import QueryNode, try_query_node
+from reconciler.executor.leader.lifecycle.error_rate_monitor import (
+    QueryNode,
+    list_live_nodes,
+    query_nodes,
+)
 from reconciler.executor.rpc.messages import AllocReport
 from reconciler.fsm.state_records import Allocation, Deploy
 from reconciler.ledger.replicated_state import Ledger
@@ -49,9 +50,8 @@ class ServingEvidence(msgspec.Struct, frozen=True):
         return judge_responses(await self._count_responses(running, window_s))
 
     def _get_report(self, alloc: Allocation) -> AllocReport | None:
-        agent = self.agents.get_if_connected(alloc.node)
-        report = agent.allocs.get(alloc.id) if agent else None
-        return None if alloc_condition_from_report(alloc, report) == "unheard" else report
+        is_current = self.agents.get_condition(alloc) != "unheard"
+        return self.agents.get_report(alloc) if is_current else None
 
     async def _count_responses(self, allocs: tuple[str, ...], window_s: int) -> ResponseCounts:
         """Sum the counts of all nodes. If one does not respond, errors prove nothing."""
@@ -60,7 +60,8 @@ class ServingEvidence(msgspec.Struct, frozen=True):
         query = ResponseCountsQuery(
             new_allocs=allocs, old_allocs=(), switch_age_s=0, window_s=window_s
         )
-        nodes = [node.name for node in self.ledger.state.nodes.values() if node.status != "down"]
-        reports = await asyncio.gather(*(try_query_node(self.query_node, n, query) for n in nodes))
-        counts = merge_response_counts(report.new for report in reports if report)
-        return counts if all(reports) else ResponseCounts(requests=counts.requests - counts.errors)
+        nodes = list_live_nodes(self.ledger.state)
+        reports = await query_nodes(self.query_node, nodes, query)
+        counts = merge_response_counts(report.new for report in reports.values())
+        successes = ResponseCounts(requests=counts.requests - counts.errors)
+        return counts if reports.keys() == nodes else successes

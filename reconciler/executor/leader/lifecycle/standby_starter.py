@@ -11,11 +11,7 @@ from collections.abc import Callable, Collection
 import msgspec
 
 from reconciler.executor.leader.agent_connections import AgentPool
-from reconciler.executor.leader.alloc_status import (
-    alloc_condition_from_report,
-    describe_alloc_failure,
-    next_alloc_status,
-)
+from reconciler.executor.leader.alloc_status import describe_alloc_failure, next_alloc_status
 from reconciler.executor.leader.container_start_request import alloc_start_request
 from reconciler.executor.leader.deploy.staged_call_wait import wait_for_staged_calls
 from reconciler.executor.requests import DEFAULT_PULL_BUDGET_MS
@@ -63,12 +59,8 @@ class StandbyStarter(msgspec.Struct, frozen=True):
         )
 
     def _is_ready(self, alloc: Allocation, change: ServiceChange) -> bool:
-        agent = self.agents.get_if_connected(alloc.node)
-        condition = alloc_condition_from_report(
-            alloc, agent.allocs.get(alloc.id) if agent else None
-        )
-        is_current = alloc.standby_secrets == change.secrets
-        return is_current and condition == "well" and alloc.status == "healthy"
+        is_well = self.agents.get_condition(alloc) == "well" and alloc.status == "healthy"
+        return is_well and alloc.standby_secrets == change.secrets
 
     async def advance(self, deploy: Deploy, plan: RevertPlan) -> None:
         """Take the next step in starting the plan's first replicas, and wait for a change."""
@@ -107,7 +99,7 @@ class StandbyStarter(msgspec.Struct, frozen=True):
         if agent is None:
             return  # the node reconnects, or the allocation is lost and placed again
         report = agent.allocs.get(alloc.id)
-        condition = alloc_condition_from_report(alloc, report)
+        condition = self.agents.get_condition(alloc)
         spec = state.specs[change.spec_hash]
         deadline_ms = alloc.scheduled_ms + DEFAULT_PULL_BUDGET_MS + spec.health.deadline_ms
         reason = ""
