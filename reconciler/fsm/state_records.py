@@ -574,6 +574,11 @@ class ServiceChange(
         return self.diverged and not self.source_spec_hash
 
     @property
+    def has_kept_slot(self) -> bool:
+        """Whether a container that already runs fills any slot."""
+        return any(slot.keep for slot in self.slots)
+
+    @property
     def keeps_standby(self) -> bool:
         return bool(self.watch_ms) and not self.watch_without_standby
 

@@ -48,8 +48,7 @@ def get_watch_error_limit(spec: ServiceSpec) -> ErrorLimit:
 
 
 class ResponseCounts(VersionedStruct, frozen=True, kw_only=True):
-    """The numbers of HTTP requests and errors that a group of allocations served in one time
-    window.
+    """The HTTP requests and errors that a group of allocations served in one window of time.
 
     `errors` are the failed ones among `requests`. `clients` and `paths` are samples of the
     addresses that received errors and of the failing paths, with their frequency. `total_requests`
@@ -79,34 +78,23 @@ class ResponseCounts(VersionedStruct, frozen=True, kw_only=True):
 
 
 def merge_response_counts(parts: Iterable[ResponseCounts]) -> ResponseCounts:
-    """Sum the HTTP request and error counts of several allocations or nodes, keeping only a few
-    sample clients and paths.
-    """
-    requests = errors = total_requests = dropped = 0
-    has_other_errors = has_hangs = False
-    clients: set[str] = set()
+    """Sum the counts of several allocations or nodes, with a sample of their clients and paths."""
+    parts = list(parts)
     paths: Counter[str] = Counter()
     visitors: dict[str, bool] = {}
     for part in parts:
-        requests += part.requests
-        errors += part.errors
-        dropped += part.dropped
-        total_requests += part.total_requests
-        has_other_errors |= part.has_other_errors
-        has_hangs |= part.has_hangs
-        clients.update(part.clients)
         paths.update(dict(part.paths))
         for name, has_failed in part.visitors.items():
             visitors[name] = has_failed or visitors.get(name, False)
     return ResponseCounts(
-        requests=requests,
-        errors=errors,
-        clients=tuple(sorted(clients)[:MIN_CLIENTS]),
+        requests=sum(part.requests for part in parts),
+        errors=sum(part.errors for part in parts),
+        clients=tuple(sorted({name for part in parts for name in part.clients})[:MIN_CLIENTS]),
         paths=tuple(paths.most_common(4 * MAX_REPORTED_PATHS)),
-        total_requests=total_requests,
-        has_other_errors=has_other_errors,
-        dropped=dropped,
-        has_hangs=has_hangs,
+        total_requests=sum(part.total_requests for part in parts),
+        has_other_errors=any(part.has_other_errors for part in parts),
+        dropped=sum(part.dropped for part in parts),
+        has_hangs=any(part.has_hangs for part in parts),
         visitors={name: visitors[name] for name in _select_sample(visitors)},
     )
 

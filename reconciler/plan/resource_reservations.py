@@ -27,9 +27,9 @@ from reconciler.language.spec import (
     ServiceSpec,
     TaskSpec,
     Workload,
+    list_needed_services,
     list_project_names,
     referenced_resources,
-    referenced_service_names,
 )
 from reconciler.plan.data.upgrades import needs_backup
 
@@ -529,7 +529,7 @@ def resource_claims_for_reverting_deploy(deploy: Deploy, state: State) -> Deploy
 
 def _dependency_claims(spec: Workload | None) -> set[str]:
     if isinstance(spec, ServiceSpec):
-        names = (*spec.depends_on, *referenced_service_names(spec), *spec.forward_auth_services)
+        names = (*list_needed_services(spec), *spec.forward_auth_services)
         return {f"service {name}" for name in names}
     return {f"service {name}" for name in spec.depends_on} if isinstance(spec, TaskSpec) else set()
 

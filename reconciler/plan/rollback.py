@@ -393,7 +393,7 @@ def list_rollback_warnings(
         )
         if target := targets.get(change.service):
             restarts += advise_on_data(state, target, change.digest)
-        keeps_containers = any(slot.keep for slot in change.slots)
+        keeps_containers = change.has_kept_slot
         if (
             change.slots
             and not keeps_containers

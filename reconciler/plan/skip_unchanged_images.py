@@ -133,7 +133,7 @@ def _skip_run_if_same_image(state: State, change: TaskChange) -> TaskChange:
 
 def _can_keep_containers(state: State, change: ServiceChange) -> bool:
     live = state.live_revision(change.service)
-    if change.action != "update" or live is None or any(slot.keep for slot in change.slots):
+    if change.action != "update" or live is None or change.has_kept_slot:
         return False
     spec = state.specs[change.spec_hash]
     return (

@@ -25,13 +25,9 @@ def is_most_of_service(state: State, service: str, count: int) -> bool:
 
 def is_failing(state: State, service: str, now_ms: int) -> bool:
     """Return True if most live replicas are down by their own fault, or in a crash loop."""
-    recovered_ms = _find_recovery_ms(state, service)
-    return _is_down(state, service) or recovered_ms > max(0, now_ms - MIN_RECOVERY_MS)
-
-
-def _is_down(state: State, service: str) -> bool:
-    count = sum(has_program_failure(alloc) for alloc in list_replicas(state, service))
-    return is_most_of_service(state, service, count)
+    down = sum(map(has_program_failure, list_replicas(state, service)))
+    is_in_loop = _find_recovery_ms(state, service) > max(0, now_ms - MIN_RECOVERY_MS)
+    return is_most_of_service(state, service, down) or is_in_loop
 
 
 def _find_recovery_ms(state: State, service: str) -> int:

@@ -31,7 +31,7 @@ def pair_workers_with_routed_services(
         (change, specs[change.spec_hash])
         for change in changes
         if change.action in ("create", "update")
-        if change.slots and not any(slot.keep for slot in change.slots)
+        if change.slots and not change.has_kept_slot
     ]
     routed: dict[str, list[str]] = {}
     for change, spec in starting:

@@ -25,11 +25,7 @@ def should_yield_memory(state: State, alloc: Allocation) -> bool:
 
 def runs_two_versions(change: ServiceChange) -> bool:
     """Return True if a change starts replacements while old containers still run."""
-    return (
-        change.action == "update"
-        and change.strategy != "recreate"
-        and not any(slot.keep for slot in change.slots)
-    )
+    return change.action == "update" and change.strategy != "recreate" and not change.has_kept_slot
 
 
 def _is_ordinary_release(state: State, origin: DeployTrigger, change: ServiceChange) -> bool:

@@ -19,7 +19,7 @@ from reconciler.language.spec import (
     TaskSpec,
     Workload,
     container_secret_names,
-    referenced_service_names,
+    list_needed_services,
 )
 from reconciler.plan.backups.policies import find_backup_policy
 
@@ -134,7 +134,7 @@ def _mentions(spec: Workload, service: str) -> bool:
 
 def _list_own_passwords(state: State, spec: ServiceSpec) -> set[str]:
     """Return the passwords that a service checks, without those that it logs in with elsewhere."""
-    others = map(state.live_spec, {*spec.depends_on, *referenced_service_names(spec)})
+    others = map(state.live_spec, list_needed_services(spec))
     foreign = {name for other in others if other for name in container_secret_names(other)}
     return {
         name
@@ -169,5 +169,5 @@ def _list_clients(state: State, servers: set[str]) -> list[ServiceSpec]:
 
 
 def _is_client(spec: ServiceSpec | TaskSpec, servers: set[str]) -> bool:
-    named = {*spec.depends_on, *referenced_service_names(spec)}
+    named = list_needed_services(spec)
     return any(server in named or _mentions(spec, server) for server in servers)

@@ -21,7 +21,7 @@ from reconciler.fsm.state_records import (
     UpgradeRecord,
     persistent_volumes,
 )
-from reconciler.language.spec import ServiceSpec, TaskSpec, referenced_service_names
+from reconciler.language.spec import ServiceSpec, TaskSpec, list_needed_services
 from reconciler.plan.backups.policies import NO_STORE_HINT, NO_STORE_MESSAGE, find_backup
 from reconciler.plan.backups.restore_warnings import (
     find_migrations_newer_than,
@@ -140,7 +140,7 @@ def _list_affected_workloads(
 
 
 def _is_client(spec: ServiceSpec | TaskSpec, services: Iterable[str]) -> bool:
-    return not {*spec.depends_on, *referenced_service_names(spec)}.isdisjoint(services)
+    return not list_needed_services(spec).isdisjoint(services)
 
 
 def try_plan_data_rollback(state: State, name: str, to: str | None) -> DataRollbackPlan | None:

@@ -1,6 +1,4 @@
-"""Derive the result of each commit's watch, and find the versions that run without a completed
-watch.
-"""
+"""Derive the result of each commit's watch, and find the versions that have completed none."""
 
 from __future__ import annotations
 

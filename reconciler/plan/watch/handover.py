@@ -38,12 +38,11 @@ from reconciler.plan.releases.obstacles import CandidateCommit, list_obstacles
 from reconciler.plan.releases.sync_requests import SyncOptions
 from reconciler.plan.releases.versions import get_version
 from reconciler.plan.releases.watch_scope import (
-    can_inherit,
     find_covered_change,
     get_origin_of_service,
     is_hotfix_change,
     is_replacement,
-    list_deploys_with_heir,
+    list_bequeathing_deploys,
     list_judged_changes,
     list_watched_services,
     overrides_change,
@@ -88,8 +87,7 @@ def find_inherited_services(state: State, heir: Deploy) -> dict[str, str]:
     replaced = {change.service for change in heir.changes if is_replacement(change)}
     return {
         name: get_origin_of_service(state, earlier, name).id
-        for earlier in list_deploys_with_heir(state, heir)
-        if can_inherit(heir, earlier)
+        for earlier in list_bequeathing_deploys(state, heir)
         for name in list_watched_services(state, earlier)
         if name not in replaced
     }
@@ -245,7 +243,7 @@ def _spares_watch(state: State, deploy: Deploy, change: ServiceChange, watched: 
         live = state.live_revision(change.service)
         if live is None or not get_version(state, change).is_same_as(get_version(state, live)):
             return False
-    if deploy.origin.kind == "restart" or any(slot.keep for slot in change.slots):
+    if deploy.origin.kind == "restart" or change.has_kept_slot:
         return True
     # A later commit contains the watched one, so it is right to roll its services back too.
     is_unjudged = not find_covered_change(state, watched, change.service)

@@ -102,7 +102,7 @@ def _iter_replacements(
         new = specs.get(change.spec_hash, old)
         if change.action == "unchanged" or old is None or not isinstance(new, ServiceSpec):
             continue
-        starts_all = change.slots and not any(slot.keep for slot in change.slots)
+        starts_all = change.slots and not change.has_kept_slot
         was_stopped = origin.kind == "rollback" and not state.desired_replicas(old)
         if change.action == "remove" or (starts_all and not was_stopped):
             yield change, old, new

@@ -31,9 +31,8 @@ from reconciler.plan.releases.unproven_deploys import (
 )
 from reconciler.plan.releases.versions import get_version
 from reconciler.plan.releases.watch_scope import (
-    can_inherit,
     is_replacement,
-    list_deploys_with_heir,
+    list_bequeathing_deploys,
     list_watched_services,
 )
 from reconciler.plan.spec_commands import build_store_spec_commands
@@ -47,7 +46,7 @@ def name_heir_of_restored_deploys(
 ) -> list[EndDeployWatch]:
     """Return the commands after which the revert of `failed` reopens the unproven watches."""
     undone = [*list_earlier_undone_deploys(state, failed), failed]
-    restored = {} if undone[1:] else {d.id: d for d in _list_bequeathing_deploys(state, failed)}
+    restored = {} if undone[1:] else {d.id: d for d in list_bequeathing_deploys(state, failed)}
     for name in (change.service for change in changes):
         first = next((deploy for deploy in undone if deploy.find_service_change(name)), failed)
         if earlier := find_unproven_predecessor(state, first, name):
@@ -120,12 +119,8 @@ def _list_release(state: State, deploy: Deploy) -> list[Deploy]:
     """Return a deploy and all that have handed their watches on to it, the newest first."""
     deploys = [deploy]
     for heir in deploys:
-        deploys += _list_bequeathing_deploys(state, heir)
+        deploys += list_bequeathing_deploys(state, heir)
     return sorted(deploys, key=deploy_order, reverse=True)
-
-
-def _list_bequeathing_deploys(state: State, heir: Deploy) -> list[Deploy]:
-    return [item for item in list_deploys_with_heir(state, heir) if can_inherit(heir, item)]
 
 
 def _plan_step_back(

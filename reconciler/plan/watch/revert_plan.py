@@ -24,7 +24,7 @@ from reconciler.fsm.state_records import (
     Revision,
     ServiceChange,
 )
-from reconciler.language.spec import ServiceSpec, referenced_service_names
+from reconciler.language.spec import ServiceSpec, list_needed_services
 from reconciler.plan.capacity import find_node_for_replica
 from reconciler.plan.dependency_order import is_meant_to_run
 from reconciler.plan.deploy_plan import make_deploy_plan
@@ -109,7 +109,7 @@ def plan_revert(
         if placed := _place(state, deploy, first, suspects, now_ms):
             plan = placed._replace(changes=changes)
             break
-    tried = [*plan.first, *(c for c in changes if any(slot.keep for slot in c.slots))]
+    tried = [*plan.first, *(c for c in changes if c.has_kept_slot)]
     watched = find_service_change(deploy.revertible_changes, name)
     is_untried = watched and watched.batch and all(c.service != name for c in tried)
     if is_serving and failure.is_probe_failure and is_untried:
@@ -234,7 +234,7 @@ def _list_groups_to_start_first(
         spec = state.specs[change.spec_hash]
         is_healthy = has_healthy_replica(state, name)
         # Only a new start shows whether the old version passes the probes that the new one fails.
-        lacks_standby = not (is_healthy or any(slot.keep for slot in change.slots))
+        lacks_standby = not (is_healthy or change.has_kept_slot)
         needs_start = name in running and (
             lacks_standby or list_started_standbys(state, deploy, name)
         )
@@ -282,7 +282,7 @@ def _describe_useless_revert(
     origin = get_origin_of_service(state, deploy, failure.service)
     if fails_only_probes and failure.service in origin.unhealthy_at_start:
         return "it still serves, and the old version was already failing its health check"
-    has_standby = any(slot.keep for change in changes for slot in change.slots)
+    has_standby = any(change.has_kept_slot for change in changes)
     if (fails_only_probes or not has_standby) and _is_same_version(state, deploy, changes):
         return "a rollback would restore the same version"
     return ""
@@ -314,7 +314,7 @@ def find_shared_dependency_outage(state: State, deploy: Deploy, revert: ServiceC
     A service that the deploy has changed does not count, because the revert may repair it.
     """
     specs = filter(None, (state.specs[revert.spec_hash], state.live_spec(revert.service)))
-    names = set.intersection(*({*s.depends_on, *referenced_service_names(s)} for s in specs))
+    names = set.intersection(*map(list_needed_services, specs))
     names -= {c.service for c in deploy.revertible_changes if c.action != "unchanged"}
     needed = (name for name in sorted(names) if is_meant_to_run(state, name))
     return next((name for name in needed if not has_healthy_replica(state, name)), "")
@@ -342,7 +342,7 @@ def _find_service_without_node(
     for change in with_port or restored:
         name = change.service
         is_needed = name == failed_service or list_replicas(state, name)
-        has_standby = any(slot.keep for slot in change.slots)
+        has_standby = change.has_kept_slot
         if is_needed and not has_standby and not _has_room(freed, change, count_standbys=False):
             return name
     return ""
@@ -361,7 +361,7 @@ def list_untried_servers(
     return [
         change
         for change in changes
-        if change.slots and not any(slot.keep for slot in change.slots)
+        if change.slots and not change.has_kept_slot
         if state.specs[change.spec_hash].port is not None
         if (failed := find_service_change(deploy.revertible_changes, change.service))
         if is_replacement(failed)
@@ -393,7 +393,7 @@ def _goes_in_batches(state: State, failed: ServiceChange, revert: ServiceChange)
     because the whole old version has not started first. The new replicas serve until theirs is
     healthy.
     """
-    if failed.strategy != "rolling" or len(revert.slots) < 2 or any(s.keep for s in revert.slots):
+    if failed.strategy != "rolling" or len(revert.slots) < 2 or revert.has_kept_slot:
         return False
     spec = state.specs[revert.spec_hash]
     if len(failed.slots) > 1 and allows_unavailable_replica(spec, state.live_spec(spec.name)):
@@ -409,7 +409,7 @@ def _needs_reverted_server(
     gone, and that only the revert's `changes` restore. It may then start only after the switch.
     """
     specs = {change.service: state.specs[change.spec_hash] for change in changes if change.slots}
-    needed = {*specs[service].depends_on, *referenced_service_names(specs[service])} - {service}
+    needed = list_needed_services(specs[service]) - {service}
     return any(
         specs[name].port is not None
         and (name == failed_service or not has_healthy_replica(state, name))

@@ -64,7 +64,7 @@ def services_reverted_without_standby(state: State, deploy: Deploy) -> set[str]:
         change.service
         for change in (deploy.changes if deploy.is_revert else ())
         if change.slots
-        and (change.service in stopped or not any(slot.keep for slot in change.slots))
+        and (change.service in stopped or not change.has_kept_slot)
         and (spec := state.specs.get(change.spec_hash))
         and spec.port is not None
     }

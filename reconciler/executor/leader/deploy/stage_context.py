@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping
 from functools import partial
 
 import msgspec
@@ -218,26 +218,33 @@ class DeployContext(msgspec.Struct, frozen=True):
 
 async def run_for_each_deploy(
     ledger: Ledger,
-    select: Callable[[State], tuple[Deploy, ...]],
+    select: Callable[[State], Iterable[Deploy]],
     work: Callable[[str], Coroutine[None, None, None]],
 ) -> None:
     """Run `work` concurrently for each deploy that `select` returns, until cancelled.
 
-    `work` must return once its deploy is no longer selected. It is restarted if it raises.
+    `select` is called again only when a deploy's record has changed. `work` must return once its
+    deploy is no longer selected. It is restarted if it raises.
     """
     started: set[str] = set()
+    deploys: Mapping[str, Deploy] | None = None
+    selected: set[str] = set()
+
+    def list_selected(state: State) -> set[str]:
+        nonlocal deploys, selected
+        if state.deploys is not deploys:
+            deploys, selected = state.deploys, {deploy.id for deploy in select(state)}
+        return selected
 
     async def run_and_forget(deploy_id: str) -> None:
         await retry_contained("deploy", deploy_id, partial(work, deploy_id))
-        if all(deploy.id != deploy_id for deploy in select(ledger.state)):
+        if deploy_id not in list_selected(ledger.state):
             started.discard(deploy_id)  # it may be selected again, as a watch that reopens is
 
     async with asyncio.TaskGroup() as group:
         while True:
-            state = await ledger.wait_until(
-                lambda s: any(deploy.id not in started for deploy in select(s))
-            )
-            for deploy_id in sorted({deploy.id for deploy in select(state)} - started):
+            state = await ledger.wait_until(lambda s: not list_selected(s) <= started)
+            for deploy_id in sorted(list_selected(state) - started):
                 started.add(deploy_id)
                 group.create_task(run_and_forget(deploy_id))
             started.intersection_update(state.deploys)

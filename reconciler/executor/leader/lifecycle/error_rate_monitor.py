@@ -1,5 +1,4 @@
-"""Monitor the HTTP error rate of newly deployed services across all nodes (the `watch_errors`
-setting).
+"""Monitor the HTTP error rate of newly deployed services across all nodes (`watch_errors`).
 
 The counts are not in the Raft log, so a new leader asks the nodes again.
 """
@@ -69,9 +68,7 @@ async def query_nodes(
 def error_rate_limits_for_deploy(
     state: State, deploy: Deploy
 ) -> list[tuple[ServiceChange, ErrorLimit]]:
-    """Return the deploy's service updates whose HTTP error rate is monitored afterwards, each with
-    its limit.
-    """
+    """Return the changes of the routed services that a watch judges, each with its limit."""
     specs = ((c, state.specs.get(c.spec_hash)) for c in list_judged_changes(state, deploy))
     return [(change, get_watch_error_limit(spec)) for change, spec in specs if spec and spec.routes]
 
@@ -157,9 +154,6 @@ class DeployErrorRateMonitor:
         return sum(self._requests.values())
 
     async def _wait_for_failure(self) -> DeployFailure:
-        """Poll until a service's HTTP error rate exceeds its limit, and return the resulting deploy
-        failure.
-        """
         while True:
             count = len(error_rate_limits_for_deploy(self._ledger.state, self._deploy))
             is_suspect = self._suspects and not self.excess_errors
@@ -232,9 +226,7 @@ class DeployErrorRateMonitor:
     def _merge(
         self, service: str, reports: dict[str, ResponseCountsReport]
     ) -> tuple[ResponseCounts, ResponseCounts]:
-        """Sum all nodes' request and error counts for a service's new version and for its
-        old one.
-        """
+        """Sum all nodes' counts for a service's new version, and for its old one."""
         baselines = self._baselines.setdefault(service, {})
         for node, report in reports.items():
             if node not in baselines or report.old.requests > baselines[node].requests:
@@ -254,9 +246,7 @@ class DeployErrorRateMonitor:
         rebooted: Collection[str] = (),
         window_s: int = ERROR_WINDOW_S,
     ) -> dict[str, ResponseCountsReport]:
-        """Query the nodes for a service's HTTP request and error counts, and return the reports of
-        those that respond. New allocations on `rebooted` nodes are left out.
-        """
+        """Query the nodes for a service's counts, without the new allocations on `rebooted`."""
         state = self._ledger.state
         allocs = [
             alloc

@@ -5,7 +5,7 @@ from __future__ import annotations
 from reconciler.executor.leader.agent_connections import AgentPool
 from reconciler.fsm.allocation_index import find_allocs_of_service
 from reconciler.fsm.state import State
-from reconciler.language.spec import referenced_service_names
+from reconciler.language.spec import list_needed_services
 from reconciler.plan.dependency_order import is_meant_to_run
 from reconciler.plan.error_rate_rollback import ERROR_WINDOW_S
 from reconciler.plan.missing_containers import MISSING_CONTAINER_REASONS
@@ -51,7 +51,7 @@ class PlannedOutageTracker:
 
     def affects_errors_of(self, state: State, service: str, now_s: float) -> bool:
         spec = state.live_spec(service)
-        names = {*spec.depends_on, *referenced_service_names(spec)} - {service} if spec else set()
+        names = list_needed_services(spec) - {service} if spec else set()
         for name in names:
             allocs = state.active_allocs_of_service(name)
             if not is_meant_to_run(state, name) or any(a.status == "healthy" for a in allocs):

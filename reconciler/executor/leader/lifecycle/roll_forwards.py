@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
 
 import msgspec
 import structlog
@@ -13,15 +12,12 @@ from reconciler.errors import MillError
 from reconciler.executor.leader.admission.deploy_commands import build_admitted_deploy
 from reconciler.executor.leader.admission.stage_types import DeployIntent, PlannedDeploy
 from reconciler.executor.leader.agent_connections import AgentPool
-from reconciler.executor.leader.alloc_status import (
-    alloc_condition_from_report,
-    describe_alloc_failure,
-)
+from reconciler.executor.leader.alloc_status import describe_alloc_failure
 from reconciler.executor.leader.deploy.stage_context import run_for_each_deploy
 from reconciler.fsm import commands as c
 from reconciler.fsm.declared_secrets import current_version_number, state_with_secret_changes
 from reconciler.fsm.state import State
-from reconciler.fsm.state_records import Deploy, DeployTrigger, SecretChange
+from reconciler.fsm.state_records import DeployTrigger, SecretChange
 from reconciler.ledger.replicated_state import Ledger, ProposalRejectedError
 from reconciler.plan.declared_secrets import DeclaredSecretsPlan, add_secrets_to_plan
 from reconciler.plan.deploy_plan import make_deploy_plan
@@ -45,17 +41,10 @@ class RollForwardController(msgspec.Struct):
 
     ledger: Ledger
     agents: AgentPool
-    _indexed: Mapping[str, Deploy] | None = None
-    _rollbacks: tuple[Deploy, ...] = ()
 
     async def run(self) -> None:
-        await run_for_each_deploy(self.ledger, self._list_rollbacks, self._follow_rollback)
-
-    def _list_rollbacks(self, state: State) -> tuple[Deploy, ...]:
-        if state.deploys is not self._indexed:  # this runs for every new state
-            self._indexed = state.deploys
-            self._rollbacks = list_rollbacks_that_allow_roll_forwards(state)
-        return self._rollbacks
+        select = list_rollbacks_that_allow_roll_forwards
+        await run_for_each_deploy(self.ledger, select, self._follow_rollback)
 
     async def _follow_rollback(self, deploy_id: str) -> None:
         while rollback := (state := self.ledger.state).deploys.get(deploy_id):
@@ -103,7 +92,7 @@ def describe_failed_start(state: State, agents: AgentPool, service: str) -> str:
         report = agent.allocs.get(alloc.id) if agent and not agent.fault else None
         if report is None or report.node_fault or not alloc.live or alloc.started_ms < ready_ms:
             continue
-        condition = alloc_condition_from_report(alloc, report)
+        condition = agents.get_condition(alloc)
         is_overdue = condition == "sick" and not report.is_busy
         if is_overdue or (condition == "ended" and alloc.restarts):
             return f"{alloc.id} on {alloc.node} {describe_alloc_failure(report, spec)}"

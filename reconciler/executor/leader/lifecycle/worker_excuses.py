@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from reconciler.executor.leader.agent_connections import AgentPool
-from reconciler.executor.leader.alloc_status import alloc_condition_from_report
 from reconciler.executor.leader.nodes.cluster_faults import describe_builder_fault
 from reconciler.fsm.allocation_index import find_allocs_of_service
 from reconciler.fsm.state import State
@@ -72,9 +71,7 @@ def _is_reporting(agents: AgentPool, node: str) -> bool:
 
 
 def _is_reported_well(agents: AgentPool, alloc: Allocation) -> bool:
-    if not _is_reporting(agents, alloc.node):
-        return False
-    return alloc_condition_from_report(alloc, agents[alloc.node].allocs.get(alloc.id)) == "well"
+    return _is_reporting(agents, alloc.node) and agents.get_condition(alloc) == "well"
 
 
 def _has_lost_node(state: State, agents: AgentPool, service: str) -> bool:
