@@ -120,7 +120,7 @@ def test_update_waits_if_a_new_replica_fails_probes_or_an_old_replica_has_exited
 ):
     state = edit_release(TWO_REPLICAS)
     agents = make_agents(HEALTHY)
-    agents.get_if_connected("").allocs[ALLOCS[replica]] = replace(HEALTHY, **fields)
+    agents["node-1"].allocs[ALLOCS[replica]] = replace(HEALTHY, **fields)
     stop = choose_next_stop(state, agents, state.deploys[DEPLOY], "web", [1])
     assert (stop.slot, ALLOCS[replica] in stop.awaited) == (None if is_awaited else 1, is_awaited)
 
@@ -228,7 +228,7 @@ def test_rollout_reserves_no_extra_capacity_for_a_leftover_replica_that_stops_fi
 def test_failing_new_replica_delays_no_rollback_and_no_stop_of_an_unhealthy_replica(edits):
     state = edit_release(TWO_REPLICAS | edits)
     agents = make_agents(HEALTHY)
-    agents.get_if_connected("").allocs[ALLOCS["web"]] = replace(HEALTHY, has_failed_probe=True)
+    agents["node-1"].allocs[ALLOCS["web"]] = replace(HEALTHY, has_failed_probe=True)
     assert choose_next_stop(state, agents, state.deploys[DEPLOY], "web", [1]).slot == 1
 
 
