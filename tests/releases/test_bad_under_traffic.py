@@ -90,7 +90,7 @@ def react(site: VisitedSite, reaction: str) -> None:
 def test_release_ends_on_the_expected_version_without_long_downtime(
     row: Row, tmp_path: Path
 ) -> None:
-    with running_visited_site(tmp_path, row.strategy, row.replicas) as site:
+    with running_visited_site(tmp_path, row.strategy, row.replicas, watch='watch = "1m"') as site:
         site.release(row.fault)
         # Only this update outlasts the detection of its fault.
         is_stalled = (row.strategy, row.fault) == ("max_unavailable", "slow") and row.replicas > 1

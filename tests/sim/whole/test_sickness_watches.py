@@ -202,7 +202,7 @@ def test_watch_goes_on_if_healing_needs_the_room_of_an_old_container(crashes: bo
 
 @pytest.mark.parametrize(
     ("outage_s", "result"),
-    [(60, "passed"), pytest.param(1_000, "interrupted", marks=pytest.mark.soak)],
+    [(60, "passed"), pytest.param(1_200, "interrupted", marks=pytest.mark.soak)],
 )
 def test_watch_passes_only_if_a_worker_could_be_observed(outage_s: int, result: str) -> None:
     def tell(story: SickStory) -> None:
