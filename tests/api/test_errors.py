@@ -9,7 +9,7 @@ import httpx
 import pytest
 from msgspec.structs import force_setattr
 
-from reconciler.api.server.app import CALLS, ApiServer
+from reconciler.api.server.app import CALLS, MAX_UNCHECKED_BODY_BYTES, ApiServer
 from tests.api.cluster import TOKENS, WAIT_TIMEOUT_S, ApiTestCluster
 
 PROTECTED_ENDPOINTS = sorted(
@@ -238,3 +238,10 @@ async def test_accepted_sockets_have_tcp_nodelay(cluster: ApiTestCluster) -> Non
             writer.close()
     finally:
         await other.stop()
+
+
+async def test_backup_file_of_an_admin_may_exceed_the_limit_of_unchecked_bodies(
+    api: httpx.AsyncClient,
+) -> None:
+    response = await api.post("/v1/restore", content=bytes(MAX_UNCHECKED_BODY_BYTES + 1))
+    assert response.status_code in (400, 409, 422), response.text

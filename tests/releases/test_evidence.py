@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -9,7 +10,7 @@ import pytest
 
 from tests.releases.obstacle_cases import OBSTACLES, blocked_stack
 from tests.releases.ordinary_stack import Fault, Stack, running_stack
-from tests.releases.plain_site import Page, running_plain_site
+from tests.releases.plain_site import BACKEND, Page, running_plain_site
 from tests.releases.small_stack import SMALL_STACK, commit_all
 from tests.releases.world import find_form
 
@@ -142,3 +143,13 @@ def test_rollback_form_names_the_password_that_it_would_remove(stack: Stack) -> 
     assert form
     assert "auth logins" in form.text
     assert "only if you restore the earlier access rules" in form.text
+
+
+def test_failed_page_names_only_the_other_servers_that_have_logged_an_error(tmp_path: Path) -> None:
+    with running_plain_site(tmp_path, others=BACKEND) as site:
+        site.pages["v2", "/api"] = Page(500)
+        site.stack.logs |= {("api", "v2"): [ERROR], ("blog", "v2"): ["listening"]}
+        deploy = site.find_deploy(site.release("v2", "app", "blog"))
+        text = site.stack.user.read(f"mill deploy-show {deploy.id}")
+        (command,) = re.findall(r"has logged an error, see: (mill logs [\w-]+)", text)
+        assert ERROR in site.stack.user.read(command)

@@ -242,3 +242,11 @@ def test_site_without_a_watch_goes_back_with_its_release_and_without_a_gap(site:
         return list_versions(site) == ["v1"] * 3
 
     site.wait_until(is_back)
+
+
+def test_heir_that_breaks_a_service_that_it_replaced_goes_back_alone(site: PlainSite) -> None:
+    site.stack.faults["blog", "v3"] = CRASH
+    site.release("v2", "app", "blog")
+    site.release("v3", "blog")
+    site.stack.settle()
+    assert list_versions(site) == ["v2", "v2", "v2"]

@@ -119,3 +119,13 @@ def test_events_name_the_user_of_each_action(tmp_path: Path) -> None:
             r"by root \(slow; very slow\)",
         ):
             assert re.search(pattern, events), events
+
+
+def test_routine_notice_is_a_warning_neither_in_the_cli_nor_on_the_page(tmp_path: Path) -> None:
+    with running_stack(tmp_path) as stack:
+        stack.edit("fix", "blog")
+        assert stack.run("mill deploy").code == 0
+        _, page, shown = read_latest_deploy(stack)
+        for text in (page.lower(), shown):
+            assert text.count("this hotfix ends") == 1
+            assert "warning: this hotfix" not in text

@@ -186,3 +186,13 @@ def test_service_rolls_forward_if_its_restored_version_is_no_better(
         cause = "did not start" if old == "does not start" else "failed too"
         assert f"the previous version of web {cause}" in stack.user.read("mill alarms")
         assert site.find_deploy(site.release("v3")).outcome == "deployed"
+
+
+def test_page_that_has_always_failed_does_not_prevent_a_rollback(tmp_path: Path) -> None:
+    with running_plain_site(tmp_path, HEALTH, others=AFTER_TASK) as site:
+        site.pages |= {("*", "/"): Page(500), ("v2", "/pay"): Page(500)}
+        site.visitors = 20
+        commit = site.release("v2")
+        assert site.find_deploy(commit).outcome == "deployed"
+        site.wait_until(lambda: not site.find_deploy(commit).watch_until_ms)
+        assert site.find_deploy(commit).reverted_by

@@ -196,3 +196,12 @@ def test_kind_of_data_gets_exactly_its_rules(apps: AppWorld, kind: str) -> None:
     if apps.state.live_revision("wiki").digest == digest:
         rules.add("pinned")
     assert rules == {*expected.split()}
+
+
+def test_own_app_that_declines_every_backup_is_rolled_back_without_a_warning(
+    apps: AppWorld,
+) -> None:
+    apps.admin.read("mill secret set login user:password")
+    apps.install(DATABASE + app(DEPENDS + 'registry_auth = "login"; upgrade { backup = [] }'))
+    apps.bump("2")
+    assert "may not read its upgraded data" not in apps.mill("rollback wiki --dry-run")

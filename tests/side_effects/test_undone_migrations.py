@@ -112,3 +112,14 @@ def test_deploy_during_a_restore_migrates_the_restored_data(
     assert (get_schema(apps), apps.get_data("rows").notes) == (3, [])
     assert apps.list_running()["db"].mounts[0].folder == apps.state.volumes["rows"].folder
     assert "no changes" in apps.mill("deploy")
+
+
+def test_recovery_ends_although_its_migration_cannot_start(apps: AppWorld) -> None:
+    migrate_after_backup(apps, SERVER.replace('["db"]', '["db", "other"]'))
+    apps.mill("scale other=0")
+    node = apps.state.volumes["rows"].node
+    apps.cluster.power_off(node)
+    apps.wait_until(lambda: apps.state.nodes[node].status == "down")
+    assert "task migrate will run once" in apps.mill("volume forget rows --lost")
+    apps.mill("scale other=1")
+    apps.wait_until(lambda: get_schema(apps) == 2)

@@ -435,3 +435,9 @@ async def test_many_small_files_leave_inodes_free_and_spare_an_older_upload(
             assert "inodes" in evicted.failure
     finally:
         await asyncio.to_thread(subprocess.run, ["umount", "--lazy", str(tmp_path)], check=True)
+
+
+def test_working_directory_inside_a_database_loses_no_upload(tmp_path: Path) -> None:
+    files = make_files("db/PG_VERSION db/base/1 db/app/uploads/a.jpg")
+    rescues = rescue_files(tmp_path, tmp_path, files, workdir="/db/app")
+    assert list_rescued_paths(tmp_path, rescues) == {*files}

@@ -10,11 +10,17 @@ from reconciler.executor.leader.deploy.pipeline import DeployPipeline
 from reconciler.executor.leader.deploy.stage_context import DeployContext
 from reconciler.executor.leader.lifecycle.post_deploy_watch import PostDeployWatchController
 from reconciler.fsm.commands import EndDeployWatch, EndRollback, RollBackDeploy
-from reconciler.fsm.state_records import DeployFailure, PendingRevert, ServiceChange
+from reconciler.fsm.state_records import (
+    PLANNED_EXIT_REASON,
+    DeployFailure,
+    PendingRevert,
+    ServiceChange,
+)
 from reconciler.language.spec import spec_hash
+from reconciler.plan.watch.standbys import list_standbys
 from tests.executor.leader.reported_release import ReportedRelease
 from tests.executor.virtual_time import enable_virtual_time
-from tests.plan.watched_release import DEPLOY, RUNNING, WEB, edit_release
+from tests.plan.watched_release import ALLOCS, DEPLOY, RUNNING, WEB, edit_release
 
 FAILED = {"web.status": "starting", "web.reason": "exited with code 1"}
 FAILING_WORKER = {"worker.failures": 3, "worker.status": "starting"}
@@ -132,3 +138,45 @@ async def test_commit_that_is_cancelled_behind_a_rollback_leaves_the_watch_runni
     await release.ledger.propose_command(CANCEL_LATER)
     await asyncio.wait_for(pipeline, 60)
     assert release.ledger.state.deploys[DEPLOY] == release.deploy
+
+
+@pytest.mark.parametrize("is_connected", [True, False])
+async def test_standby_is_given_up_only_if_its_node_says_that_it_is_gone(is_connected):
+    release = ReportedRelease({"node-1.agent.connected": is_connected, "node-1.agent.allocs": {}})
+    deploy = await watch_for_a_second(release)
+    assert bool(list_standbys(release.ledger.state, deploy)) != is_connected
+
+
+async def test_worker_that_restarts_after_a_planned_exit_does_not_hold_up_the_watch():
+    release = ReportedRelease({"worker.status": "starting", "worker.reason": PLANNED_EXIT_REASON})
+    assert (await watch_with_probes(release)).watch_result == "passed"
+
+
+async def test_watch_whose_services_have_all_passed_alone_ends_without_a_wait():
+    state = edit_release({})
+    passed = {name: state.live_revision(name).generation for name in ("web", "worker")}
+    deploy = await watch_for_a_second(ReportedRelease({"deploy.passed_generations": passed}))
+    assert deploy.watch_result == "passed"
+
+
+@pytest.mark.parametrize("failing", ["", ALLOCS["worker"]])
+async def test_service_without_a_watch_of_its_own_must_pass_its_last_probe(failing):
+    deploy = await watch_with_probes(ReportedRelease({}), failing)
+    assert (deploy.watch_result == "passed") == (not failing)
+
+
+async def watch_with_probes(release, failing=""):
+    """Watch for 30 s, in which all containers but `failing` pass their probes."""
+
+    async def answer_probes():
+        while True:
+            await asyncio.sleep(0.1)
+            release.clock.now_s += 1
+            for agent in release.agents.all_connections():
+                agent.seen_at = release.clock.now_s
+                agent.probes.update({alloc: alloc != failing for alloc in agent.allocs})
+            release.agents.wake_report_waiters()
+
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(asyncio.gather(make_controller(release).run(), answer_probes()), 3)
+    return release.ledger.state.deploys[DEPLOY]

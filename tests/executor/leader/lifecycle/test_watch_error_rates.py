@@ -82,3 +82,16 @@ async def test_few_errors_above_the_limit_pass_only_if_every_node_reports(
     deploy = release.ledger.state.deploys[DEPLOY]
     assert bool(deploy.watch_passed_ms) == passes
     assert bool(deploy.watch_until_ms) != passes
+
+
+async def test_nodes_are_not_asked_for_their_counts_after_the_watch():
+    enable_virtual_time()
+    release = ReportedRelease(LIMITED, now_s=1)
+    edges = Edges(0, "")
+    controller = PostDeployWatchController(release.ledger, release.agents, str, edges.query)
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(controller.run(), 10)
+    assert edges.queried
+    edges.queried.clear()
+    await asyncio.sleep(60)
+    assert edges.queried == []

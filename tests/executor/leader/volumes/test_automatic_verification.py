@@ -19,12 +19,15 @@ from reconciler.executor.leader.volumes.automatic_verification import AutomaticV
 from reconciler.executor.leader.volumes.volume_work import cancel_work
 from reconciler.executor.rpc.messages import Heartbeat, MachineUsage, VolumeSpaceReport
 from reconciler.fsm import commands as c
+from reconciler.fsm.state import State
 from reconciler.fsm.state_records import BackupStore, EncryptedText
 from reconciler.language.spec import VERIFY_NEVER_MS, Device
 from reconciler.plan.backups.verification import (
+    BUSY_DATABASE_FORMAT,
     find_backup_kept_beyond_limit,
     find_backup_to_verify,
     find_verification_problem,
+    is_read_back_due,
     judge_backup,
 )
 from tests.executor.leader.backup_harness import DAY_MS, TIMEOUT_S, BackupHarness, backup_harness
@@ -345,3 +348,16 @@ async def test_missing_backup_raises_an_alarm_that_a_new_backup_ends(
     await site.back_up()
     await site.back_up()
     assert site.list_alarms() == []
+
+
+async def test_backup_is_read_back_only_once_every_node_is_upgraded(site: Site) -> None:
+    def record_format(format: int) -> State:
+        state = site.harness.cluster.ledger.state
+        nodes = {name: replace(node, format=format) for name, node in state.nodes.items()}
+        return replace(state, nodes=nodes)
+
+    site.used_bytes = 11 * GB
+    await site.until_tested(await site.back_up())
+    later_ms = site.harness.cluster.clock.wall_ms() + 31 * DAY_MS
+    assert not is_read_back_due(record_format(BUSY_DATABASE_FORMAT - 1), "db", later_ms)
+    assert is_read_back_due(record_format(BUSY_DATABASE_FORMAT), "db", later_ms)

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from reconciler.executor.agent.backups import file_backups
 from reconciler.fsm.state_records import VolumeBackups
 from reconciler.language.spec import Volume
+from reconciler.plan.backups.methods import choose_next_method
 from reconciler.plan.backups.problems import find_backup_problems
 from reconciler.plan.backups.restore_warnings import warn_about_restored_data
 from tests.executor.leader.backup_harness import DAY_MS, BackupHarness, backup_harness
@@ -109,3 +110,30 @@ async def test_migration_waits_for_the_dump_that_mill_has_chosen(
     assert not state.runs
     containers.may_finish.set()
     assert (await cluster.has_ended(deploy)).outcome == "deployed"
+
+
+async def test_unhealthy_database_gets_the_long_pause_instead_of_a_dump(
+    backup_harness: BackupHarness,
+) -> None:
+    await deploy_database(backup_harness, "postgres")
+    await backup_harness.advance(DAY_MS)
+    job = (await backup_harness.until(lambda backups: backups.job, "rows")).job
+    state = backup_harness.cluster.ledger.state
+    assert choose_next_method(state, "rows", job, "postgres") == "dump"
+    starting = {key: replace(alloc, status="starting") for key, alloc in state.allocations.items()}
+    state = replace(state, allocations=starting)
+    assert choose_next_method(state, "rows", job, "postgres") == "long_pause"
+
+
+async def test_chosen_dump_is_not_used_for_mongodb_on_the_same_volume(
+    backup_harness: BackupHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = backup_harness.cluster
+    await deploy_database(backup_harness, "postgres")
+    with monkeypatch.context() as patch:
+        patch.setattr(file_backups, "SHORT_PAUSE_S", 0)
+        patch.setattr(file_backups, "SMALL_VOLUME_FILES", 0)
+        assert await pass_night(backup_harness) == ("dump", 1)
+    spec = replace(cluster.ledger.state.live_spec("sql"), image="registry.test/mongo:ok")
+    await cluster.has_ended(await cluster.deploy(replace(spec, strategy="recreate")), 20)
+    assert await pass_night(backup_harness) == ("paused", 1)
