@@ -75,7 +75,7 @@ service "web" {
   depends_on = ["db"]
   env {
     VERSION      = "v1"
-    DATABASE_URL = "postgres://postgres:${secret(db.password)}@db:5432/app"
+    DATABASE_URL = "postgres://app:${secret(db.password)}@db:5432/app"
   }
   route "shop.example.com" {}
   volume "uploads" { path = "/app/uploads"; size = "1Gi" }
@@ -188,7 +188,7 @@ def open_shop(reader: Reader) -> None:
     reader.clone.mkdir()
     reader.store.mkdir()
     database = next(block.text for block in find_fenced_blocks() if block.title == "db.mill")
-    database = database.replace("postgres:15", "REG/postgres:15").replace("notes", "orders")
+    database = re.sub(r"postgres:\d+", "REG/postgres:15", database)
     (reader.clone / "shop.mill").write_text(SHOP + database)
     machines.init(1)
     reader.run(find_command(reader.run("mill token create --name ada --role admin", 1), "login"))
@@ -254,6 +254,7 @@ def test_shop_moves_in_both_ways_without_losing_an_order(tmp_path: Path) -> None
         customer = Customer(machines)
         open_shop(reader)
         assert customer.get("/invoices/invoice")
+        assert customer.get("/all"), "the shop cannot use the tutorial's database"
         with customer.keep_ordering():
             recover_rescue(reader)
             reader.finish_move(join_and_leave(reader, customer), "v1", "v2")
