@@ -7,12 +7,14 @@ import contextlib
 import os
 import re
 import ssl
+import time
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from pathlib import Path
 
 import dns.message
 import dns.rrset
 
+from reconciler.edge.envoy.supervisor import MAX_HTTP3_DELAY_S
 from reconciler.executor.containerd.cgroups import CGROUP_ROOT, limit_total_memory, remove_cgroup
 from reconciler.net.netns import run_in_namespace
 from tests.edge.http3 import connect_http3
@@ -97,9 +99,12 @@ class CustomerDomains:
         routes = "\n".join(f'route "{host}" {{ tls = true }}' for host in hosts)
         manifest = f"""service "web" {{
           image = "REG/web:{version}"; port = 3000; cpu = 0.5; memory = "{CONTAINER_MB}M"
-          route "admin" {{ allow = ["192.0.2.1"] }}
           route "plain" {{ }}
           {routes}
+        }}
+        service "admin" {{
+          image = "REG/web:v1"; port = 3000; cpu = 0.1; memory = "{CONTAINER_MB}M"
+          route "{hosts[0]}" {{ tls = true; path = "/admin"; allow = ["192.0.2.1"] }}
         }}"""
         await asyncio.to_thread(self.machines.deploy_successfully, 1, manifest)
         for host in hosts[len(self.hosts) :]:
@@ -141,6 +146,17 @@ class CustomerDomains:
         ):
             response = await client.request(host)
         return _describe_response(response.status, response.body)
+
+    async def wait_for_http3(self, host: str) -> None:
+        """Wait until HTTP/3 has a new host's certificate, which it loads later than TCP does."""
+        started_s = time.monotonic()
+        async with asyncio.timeout(4 * MAX_HTTP3_DELAY_S):
+            while True:
+                with contextlib.suppress(ConnectionError):
+                    await self.get_by_http3(host)
+                    break
+                await asyncio.sleep(0.5)
+        print(f"HTTP/3 served {host} after {time.monotonic() - started_s:.0f} s", flush=True)
 
     def list_visitors(self) -> list[RequestFunction]:
         """Return clients that never retry: with new and kept connections, and with HTTP/3."""

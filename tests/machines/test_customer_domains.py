@@ -62,11 +62,13 @@ def test_node_with_1_gb_grows_to_300_domains_and_rolls_back_without_a_failed_req
         load = LoadGenerator(*site.list_visitors(), interval_s=0.2)
         for count in (30, 60, 70, 150, 294):
             await site.deploy(count)
+        has_http3 = asyncio.create_task(site.wait_for_http3(site.hosts[-1]))
         for count in range(294, 301):  # a bad release, and more sign-ups than revisions are kept
             await site.deploy(count, "v2")
         assert {await site.get(host) for host in site.hosts} == {"v2"}
         await asyncio.to_thread(site.machines.mill, 1, "rollback", "web", "--keep-routes", "--yes")
         assert [await site.get(host) for host in site.hosts] == ["v1"] * 300
+        await has_http3
         assert {await site.get_by_http3(host) for host in site.hosts[::10]} == {"v1"}
         results = await load.stop()
         print(f"{results}; Envoy's peak is {site.read_envoy_mb('VmHWM')} MB")
@@ -77,8 +79,8 @@ def test_node_with_1_gb_grows_to_300_domains_and_rolls_back_without_a_failed_req
         assert site.find_envoy_pid() == envoy
         assert count_oom_kills(cgroup) == 0
 
-    # The containers of both versions have their own cgroups.
-    with limit_node_memory(site.machines, 1000 - 2 * CONTAINER_MB) as cgroup:
+    # The containers of `admin` and of both versions of `web` have their own cgroups.
+    with limit_node_memory(site.machines, 1000 - 3 * CONTAINER_MB) as cgroup:
         site.machines.form_cluster(1)
         site.run(grow_and_roll_back)
 
@@ -107,10 +109,13 @@ def test_upgrade_and_way_back_fail_no_request_and_restart_nothing(
             websockets = [await site.open_websocket(host) for host in ("plain", *site.hosts)]
             await asyncio.to_thread(restart_agent, tree)
             await site.deploy(len(site.hosts) + 1)
-            for reader, writer in websockets:  # They end with the replaced filter chains.
-                await asyncio.wait_for(reader.read(), 3 * DRAIN_TIME_S)
-                writer.transport.abort()
+            # Of these filter chains, only that of plain HTTP differs from the last release's.
+            (plain, _), *secure = websockets
+            await asyncio.wait_for(plain.read(), 3 * DRAIN_TIME_S)
             await load.wait_for_results(200)
+            assert not any(writer.is_closing() for _, writer in secure)
+            for _, writer in websockets:
+                writer.transport.abort()
             print(f"Envoy now has {site.read_envoy_mb('VmRSS')} MB")
         results = await load.stop()
         print(results)
