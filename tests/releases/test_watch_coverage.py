@@ -202,7 +202,7 @@ def test_failure_reverts_only_if_a_node_could_run_the_old_version(
 
 
 @pytest.mark.parametrize("fault", [CRASH_LOOP, Fault("sick", 4)], ids=str)
-@pytest.mark.parametrize("gap_s", [8, *(pytest.param(gap, marks=soak) for gap in (0, 16, 40))])
+@pytest.mark.parametrize("gap_s", [8, 40, *(pytest.param(gap, marks=soak) for gap in (0, 16))])
 def test_bad_worker_is_not_excused_by_further_merges(
     tmp_path: Path, fault: Fault, gap_s: int
 ) -> None:

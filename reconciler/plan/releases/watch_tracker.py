@@ -158,8 +158,10 @@ def find_service_result(state: State, deploy: Deploy, service: str) -> WatchResu
     has_failed = bool(deploy.watch_interruption)
     if deploy.handover:
         has_failed = any(item.service == service for item in deploy.handover.failures)
-    # A default watch that has ended early without a failure counts as none.
-    is_shown = has_failed or deploy.excess_errors or change.has_explicit_watch
+    # A default watch that has ended early without a failure counts as none, unless its deploy has
+    # an explicit watch: that one's pass would vouch for a service that was never judged.
+    is_explicit = any(item.has_explicit_watch for item in (change, *deploy.changes))
+    is_shown = has_failed or deploy.excess_errors or is_explicit
     return "interrupted" if is_shown else None
 
 
