@@ -351,7 +351,7 @@ async def test_missing_backup_raises_an_alarm_that_a_new_backup_ends(
 
 
 async def test_backup_is_read_back_only_once_every_node_is_upgraded(site: Site) -> None:
-    def record_format(format: int) -> State:
+    def with_node_format(format: int) -> State:
         state = site.harness.cluster.ledger.state
         nodes = {name: replace(node, format=format) for name, node in state.nodes.items()}
         return replace(state, nodes=nodes)
@@ -359,5 +359,5 @@ async def test_backup_is_read_back_only_once_every_node_is_upgraded(site: Site) 
     site.used_bytes = 11 * GB
     await site.until_tested(await site.back_up())
     later_ms = site.harness.cluster.clock.wall_ms() + 31 * DAY_MS
-    assert not is_read_back_due(record_format(BUSY_DATABASE_FORMAT - 1), "db", later_ms)
-    assert is_read_back_due(record_format(BUSY_DATABASE_FORMAT), "db", later_ms)
+    assert not is_read_back_due(with_node_format(BUSY_DATABASE_FORMAT - 1), "db", later_ms)
+    assert is_read_back_due(with_node_format(BUSY_DATABASE_FORMAT), "db", later_ms)
