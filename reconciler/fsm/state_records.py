@@ -1038,7 +1038,7 @@ class WorkerExcuses(ImmutableRecord, frozen=True):
 
 
 class HandedOverFailure(ImmutableRecord, frozen=True):
-    """A service's failure for which a later deploy has prevented the rollback."""
+    """A service's failure, where a later deploy has ended the watch before any rollback."""
 
     service: str
     reason: str

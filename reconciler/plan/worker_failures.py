@@ -47,6 +47,13 @@ def get_excuses(deploy: Deploy) -> dict[str, ReplicaExcuse]:
     return dict(deploy.worker_excuses.by_alloc) if deploy.worker_excuses else {}
 
 
+def has_unexcused_failures(state: State, watched: Deploy, service: str) -> bool:
+    """Return True if most replicas have failed at least once, and no node's fault excuses them."""
+    excuses = get_excuses(watched)
+    failed = [a for a in list_replicas(state, service) if a.failures and a.id not in excuses]
+    return is_most_of_service(state, service, len(failed))
+
+
 def was_excused_since_start(state: State, alloc: Allocation) -> bool:
     """Return True if a watch has begun to count a replica's failures anew since its last start."""
     watches = state.deploys_in_post_deploy_watch()

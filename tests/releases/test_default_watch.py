@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
 
-from tests.releases.ordinary_stack import Fault
+from tests.releases.ordinary_stack import Fault, running_stack
 from tests.releases.plain_site import SILENT, Page, PlainSite, running_plain_site
 
 pytestmark = pytest.mark.slow
@@ -221,6 +222,34 @@ def test_commit_that_failed_on_staging_does_not_pass_when_it_is_replaced(tmp_pat
         assert not any(
             s.service == "web" and "v2" in s.version.tag for s in site.stack.cluster.starts
         )
+
+
+@pytest.mark.parametrize(
+    ("service", "fault", "merges"),
+    [
+        ("web", Fault("sick", 20), []),
+        ("worker", Fault("sick", 20), []),
+        ("worker", Fault("crash", 30), []),
+        ("blog", Fault("sick", 30), ["v3"]),
+    ],
+    ids=["sick-site", "sick-worker", "one-crash", "inherited"],
+)
+def test_quick_fix_does_not_send_the_broken_commit_to_production(
+    tmp_path: Path, service: str, fault: Fault, merges: list[str]
+) -> None:
+    """The fix arrives before the service has failed often enough for a rollback."""
+    with running_stack(tmp_path, "--after staging") as stack:
+        stack.faults[service, "v2"] = fault
+        for change in ("v2", *merges):
+            stack.push(change, "app", *["blog"] * (change == "v2"))
+            stack.wait_until(partial(stack.is_serving, "web-staging", change), "staging serves")
+        stack.cluster.wait(35 - 10 * len(merges))
+        stack.faults.clear()
+        stack.push("fix", "app", "blog")
+        stack.settle()
+        tags = [start.version.tag for start in stack.cluster.starts if start.service == service]
+        assert tags == ["v1", "fix.v1.v2"]
+        assert "interrupted" not in stack.run("mill alarms").text
 
 
 @pytest.mark.parametrize(("setting", "running"), [("", ["v2"]), ("standby = true", ["v1", "v2"])])

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Container, Iterable
 from typing import NamedTuple
 
-from reconciler.fsm.deploy_ids import deploy_number
+from reconciler.fsm.deploy_ids import deploy_number, deploy_order
 from reconciler.fsm.state import State
 from reconciler.fsm.state_records import Deploy
 from reconciler.fsm.statuses import WatchResult
@@ -157,12 +157,24 @@ def find_service_result(state: State, deploy: Deploy, service: str) -> WatchResu
         return "running"
     has_failed = bool(deploy.watch_interruption)
     if deploy.handover:
-        has_failed = any(item.service == service for item in deploy.handover.failures)
+        has_failed = _has_handed_over_failure(state, deploy, service)
     # A default watch that has ended early without a failure counts as none, unless its deploy has
     # an explicit watch: that one's pass would vouch for a service that was never judged.
     is_explicit = any(item.has_explicit_watch for item in (change, *deploy.changes))
     is_shown = has_failed or deploy.excess_errors or is_explicit
     return "interrupted" if is_shown else None
+
+
+def _has_handed_over_failure(state: State, deploy: Deploy, service: str) -> bool:
+    """Return True if a service had failed when this watch ended, or one that has inherited it."""
+    while handover := deploy.handover:
+        if any(item.service == service for item in handover.failures):
+            return True
+        heir = state.deploys.get(handover.heir, deploy)
+        if service not in heir.inherited or deploy_order(heir) <= deploy_order(deploy):
+            break
+        deploy = heir
+    return False
 
 
 def supersedes_watch(state: State, deploy: Deploy, service: str) -> bool:

@@ -55,6 +55,22 @@ from reconciler.plan.resource_reservations import (
     resource_claims_for_reverting_deploy,
 )
 from reconciler.plan.watch.standbys import list_standbys, make_standby_stop
+from reconciler.plan.worker_failures import has_unexcused_failures
+
+
+def _list_failures(state: State, watched: Deploy) -> tuple[HandedOverFailure, ...]:
+    """Return the failures of a watch's services, including those too few for a rollback so far.
+
+    Without them, a quick fix would let the commit that it replaces pass the gate `--after`.
+    """
+    reasons = {
+        change.service: f"{change.service} had failed since the switch"
+        for change in list_judged_changes(state, watched)
+        if not change.was_failing and has_unexcused_failures(state, watched, change.service)
+    }
+    if pending := watched.pending_revert:
+        reasons[pending.failure.service] = pending.failure.reason
+    return tuple(HandedOverFailure(*item, watched.started_ms) for item in reasons.items())
 
 
 def make_early_watch_end(
@@ -62,10 +78,11 @@ def make_early_watch_end(
 ) -> EndDeployWatch:
     """Return the command that ends a watch before its period has elapsed.
 
-    A default watch leaves no trace unless it `has_failed`.
+    A default watch leaves no trace unless it `has_failed`, or one of its services has.
     """
     changes = (*watched.changes, *list_judged_changes(state, watched))
-    is_recorded = has_failed or any(change.has_explicit_watch for change in changes)
+    is_explicit = any(change.has_explicit_watch for change in changes)
+    is_recorded = has_failed or is_explicit or bool(_list_failures(state, watched))
     return EndDeployWatch(
         watched.id, reason, is_early=True, records_reason=is_recorded, keeps_replaced=is_recorded
     )
@@ -74,11 +91,12 @@ def make_early_watch_end(
 def make_handover(state: State, watched: Deploy, reason: str, heir: str) -> EndDeployWatch:
     """Return the command that ends a watch, and leaves its services to the deploy `heir`."""
     only_reports = watched.resumed_watch is not None and not watched.resumed_watch.changes
-    handover = WatchHandover(until_ms=watched.watch_until_ms, heir=heir, only_reports=only_reports)
-    if watched.pending_revert:  # a replaced commit would otherwise pass the gate `--after`
-        failure = watched.pending_revert.failure
-        recorded = HandedOverFailure(failure.service, failure.reason, watched.started_ms)
-        handover = replace(handover, failures=(recorded,))
+    handover = WatchHandover(
+        until_ms=watched.watch_until_ms,
+        heir=heir,
+        failures=_list_failures(state, watched),
+        only_reports=only_reports,
+    )
     return replace(make_early_watch_end(state, watched, reason, has_failed=True), handover=handover)
 
 
