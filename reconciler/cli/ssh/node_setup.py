@@ -232,7 +232,7 @@ def _open_firewall(settings: CliSettings, server: Server, node: _StartedNode, *,
     result = server.try_mill(*command, "--json")
     if result.code == _EXIT_NOT_CONFIRMED:
         changes = [line for line in result.stderr.splitlines() if line.startswith("  ")][:-1]
-        if settings.shows_progress or (can_ask(settings) and not yes):
+        if settings.shows_progress or can_ask(settings):
             click.echo("\n".join(map(sanitize_line, changes)))
         if not (yes or (can_ask(settings) and click.confirm("  Apply them?"))):
             hint = "to open them, repeat this command with --yes, or run this on the server"
