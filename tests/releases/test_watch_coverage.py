@@ -152,6 +152,20 @@ def test_committed_hotfix_strands_no_other_service(stack: Stack) -> None:
     assert wait_for_result(stack) == "passed"
 
 
+def test_hotfix_that_is_tried_and_undone_leaves_the_watch_its_rollback(stack: Stack) -> None:
+    stack.faults["web", "v2"] = Fault("crash", WATCH_S)
+    stack.edit("v2", "app", "blog")
+    assert not stack.run("mill deploy --yes").code
+    blog = stack.checkout / "blog.mill"
+    watched = blog.read_text()
+    for text in (watched.replace("v2", "v2.try"), watched):
+        blog.write_text(text)
+        assert not stack.run("mill deploy blog.mill --yes").code
+    stack.settle()
+    assert stack.list_serving("web") == {frozenset({"v1"})}
+    assert stack.is_serving("blog", "v2")
+
+
 def test_restart_repeats_the_watch_of_a_service_without_its_own(stack: Stack) -> None:
     """The interruption leaves the same record as a second merge did under 0.14.0."""
     release(stack, "v2", "app", "blog")
