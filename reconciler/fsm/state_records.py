@@ -1038,7 +1038,7 @@ class WorkerExcuses(ImmutableRecord, frozen=True):
 
 
 class HandedOverFailure(ImmutableRecord, frozen=True):
-    """A service's failure, where a later deploy has ended the watch before any rollback."""
+    """Records that a service had failed, but was not yet rolled back, when its watch ended."""
 
     service: str
     reason: str

@@ -48,7 +48,10 @@ def get_excuses(deploy: Deploy) -> dict[str, ReplicaExcuse]:
 
 
 def has_unexcused_failures(state: State, watched: Deploy, service: str) -> bool:
-    """Return True if most replicas have failed at least once, and no node's fault excuses them."""
+    """Return True if most of a service's replicas have failed at least once.
+
+    A replica is not counted if the watch blames its failures on a faulty node.
+    """
     excuses = get_excuses(watched)
     failed = [a for a in list_replicas(state, service) if a.failures and a.id not in excuses]
     return is_most_of_service(state, service, len(failed))

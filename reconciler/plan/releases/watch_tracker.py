@@ -166,7 +166,9 @@ def find_service_result(state: State, deploy: Deploy, service: str) -> WatchResu
 
 
 def _has_handed_over_failure(state: State, deploy: Deploy, service: str) -> bool:
-    """Return True if a service had failed when this watch ended, or one that has inherited it."""
+    """Return True if a service failed during this deploy's watch, or during the watch of a later
+    deploy that went on judging the same version.
+    """
     while handover := deploy.handover:
         if any(item.service == service for item in handover.failures):
             return True

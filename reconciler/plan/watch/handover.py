@@ -59,7 +59,7 @@ from reconciler.plan.worker_failures import has_unexcused_failures
 
 
 def _list_failures(state: State, watched: Deploy) -> tuple[HandedOverFailure, ...]:
-    """Return the failures of a watch's services, including those too few for a rollback so far.
+    """Return each watched service that has failed, even if too rarely to be rolled back yet.
 
     Without them, a quick fix would let the commit that it replaces pass the gate `--after`.
     """
