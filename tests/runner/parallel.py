@@ -347,6 +347,8 @@ def _start_lane(
         "-q",
         *("-m", "not soak"),
         f"--durations={SLOWEST_TESTS_SHOWN}",
+        # By default, each pytest deletes older sessions' files at its end. Two that do so collide.
+        f"--basetemp={active.output_path.with_suffix('')}",
         "-p",
         "tests.runner.report_plugin",
     ]
@@ -380,7 +382,8 @@ def _run_lanes(lanes: Sequence[Lane], options: Sequence[str], root: Path, timeou
     """Run the lanes to completion, printing each one's output when it finishes."""
     started = reported_at = time.monotonic()
     waiting = list(lanes)
-    with tempfile.TemporaryDirectory() as temp_dir:
+    # A lane that was killed can leave mounts, which must not cost the run its summary.
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as temp_dir:
         running: dict[subprocess.Popen[bytes], _RunningLane] = {}
         try:
             while running or waiting:

@@ -240,6 +240,22 @@ def test_last_line_counts_skips_for_privileges_which_fail_in_ci(
     assert "1 skipped: 1 cannot run containers without root" in output_lines(capfd)[-1]
 
 
+@pytest.mark.slow
+def test_lanes_keep_temporary_files_apart_and_leave_none(
+    root: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shared = root / "shared"
+    shared.mkdir()
+    monkeypatch.setenv("TMPDIR", str(shared))
+    text = "def test(tmp_path): print(tmp_path.parent, file=open('used', 'a'))"
+    (root / "test_good.py").write_text(text)
+    assert run_with_passing_lane(root, text) == 0
+    first, second = map(Path, (root / "used").read_text().splitlines())
+    assert first != second
+    assert not any(path.exists() for path in (first, second))
+    assert not list(shared.iterdir())
+
+
 def test_lanes_are_selected_by_name_and_unknown_name_lists_them() -> None:
     lanes = build_lanes()
     assert select_lanes(lanes, "") == lanes
