@@ -20,6 +20,7 @@ records of the last day weigh more here than on a real node, whose limit is 1.2.
 """
 
 
+@pytest.mark.soak
 def test_200th_push_costs_little_more_than_the_20th() -> None:
     assert measure_growth() <= MAX_SIMULATED_GROWTH
 
