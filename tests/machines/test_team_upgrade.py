@@ -188,7 +188,9 @@ class Team:
             replace_agent(self.machines, number, tree)
 
             def is_ready(number: int = number) -> bool:
-                row = self.machines.nodes(number)[f"node-{number}"]
+                row = self.machines.nodes(number).get(f"node-{number}")
+                if row is None:  # The release shows an old state until it hears from a leader.
+                    return False
                 has_version = (row["version"] == VERSION) == (tree == ROOT)
                 return has_version and row["status"] == "ready" and self.machines.leader(number) > 0
 
