@@ -1,4 +1,4 @@
-"""Rebuild the last state that a node applied, if it starts while there is no leader.
+"""Rebuild the last state that a node applied, before anything in a new process reads the state.
 
 Raft learns from a leader which entries are committed, so on its own a restarted node has only its
 snapshot, which may be weeks old. The node therefore saves the index that it has applied. Entries up
@@ -53,6 +53,18 @@ class AppliedPosition:
     def is_reached(self) -> bool:
         """True if the ledger's state is known to be as new as any that this node has had."""
         return 0 < self.index <= self._ledger.state.index
+
+    def recover_state(self, read_file: ReadLogFile) -> None:
+        """Give the ledger the state at this position. Call this before Raft opens the log."""
+        if not self.index:
+            return
+        try:
+            state = replay_log_files(read_file, self.index, self.time_ms)
+        except (MillError, OSError) as error:
+            log.warning("last_state_not_recovered", reason=str(error))
+            return
+        log.info("last_state_recovered", index=state.index)
+        self._ledger.use_recovered_state(state)
 
     def save(self, _applied_index: int) -> None:
         """Save the position of the ledger's state, without a sync, unless it is only a replay."""
@@ -119,7 +131,7 @@ def load_last_known_state(data_dir: Path) -> State:
 
 
 def read_log_file(directory: Path, name: str) -> bytes | None:
-    """Read a file of the Raft log in `directory`, without the lock that the Raft thread holds."""
+    """Read a file of the Raft log in `directory`, without taking the log's lock."""
     try:
         return (directory / name).read_bytes()
     except FileNotFoundError:

@@ -202,10 +202,17 @@ class Ledger:
             self._recovered = None
         return state
 
-    def use_recovered_state(self, state: State) -> None:
-        """Serve a state that this node applied before it restarted, until Raft catches up."""
+    @property
+    def is_state_recovered(self) -> bool:
+        """True while `state` is from before this node's restart, and Raft has not caught up."""
+        return self.state is self._recovered
+
+    def use_recovered_state(self, state: State | None) -> None:
+        """Serve a state that this node applied before it restarted, until Raft catches up or this
+        is called with None.
+        """
         self._recovered = state
-        self.notify_state_changed(state.index)
+        self.notify_state_changed(0)
 
     @property
     def is_leader(self) -> bool:

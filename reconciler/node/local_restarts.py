@@ -10,14 +10,13 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable
-from typing import NamedTuple, Protocol
+from collections.abc import Callable
+from typing import NamedTuple
 
 import msgspec
 import structlog
 from msgspec.structs import replace
 
-from reconciler.errors import MillError
 from reconciler.executor.agent.alloc_supervisor import AllocSupervisor
 from reconciler.executor.agent.server import AgentServer
 from reconciler.executor.leader.agent_connections import LeaderTimings
@@ -37,7 +36,7 @@ from reconciler.fsm.state_records import (
     AllocStatus,
     UnhealthyRouting,
 )
-from reconciler.ledger.last_known_state import AppliedPosition, ReadLogFile, replay_log_files
+from reconciler.ledger.last_known_state import AppliedPosition
 from reconciler.ledger.replicated_state import Ledger
 from reconciler.plan.dependency_order import is_being_restored
 from reconciler.plan.missing_containers import describe_missing_container
@@ -60,13 +59,6 @@ STARTUP_WAIT_S = 10.0
 allocations. In that time it also learns from reachable peers if it was removed.
 """
 POLL_INTERVAL_S = 0.5
-RECOVERY_RETRY_DELAY_S = 30.0
-
-
-class BlockingCallRunner(Protocol):
-    """Runs a blocking function without stalling the event loop, like `asyncio.to_thread`."""
-
-    def __call__[T](self, function: Callable[[], T], /) -> Awaitable[T]: ...
 
 
 def is_in_service(alloc: Allocation) -> bool:
@@ -106,9 +98,10 @@ class LocalStateView:
     """The cluster state for the node's own edge: the ledger's, with the status of local allocations
     replaced while no leader records it.
 
-    After a start it is empty until the last known state is back, because the snapshot may lack
-    routes, or have routes and passwords that were removed long ago. On a node without a last known
-    state, it is empty until the log has reached the entry in which `node` joined.
+    After a start it is empty, so that the edge keeps what it has, until Raft has reached the last
+    known state or the local statuses are known. That state may name containers that a reboot has
+    ended. On a node without a last known state, it is empty until the log has reached the entry in
+    which `node` joined.
     """
 
     def __init__(self, ledger: Ledger, position: AppliedPosition, node: str = "") -> None:
@@ -122,12 +115,11 @@ class LocalStateView:
     def _has_caught_up(self) -> bool:
         if self._joining_node:
             return self._joining_node in self._ledger.state.nodes
-        return self._position.is_reached or self._ledger.is_leader
+        ledger = self._ledger
+        return (self._position.is_reached and not ledger.is_state_recovered) or ledger.is_leader
 
     def stop_waiting_for_log(self) -> None:
-        """Show the ledger's state from now on. After a forced recovery, the log may never reach the
-        last known state.
-        """
+        """Show the ledger's state from now on."""
         if self._placeholder is not None:
             self._placeholder = None
             self._ledger.notify_state_changed(0)
@@ -189,13 +181,10 @@ class LocalRestartController(msgspec.Struct):
     supervisor: AllocSupervisor
     agent: AgentServer
     has_raft_leader: Callable[[], bool]
-    read_log_file: ReadLogFile
     can_isolate_networks: Callable[[], bool] = lambda: True
-    run_blocking: BlockingCallRunner = asyncio.to_thread
     backoff_s: tuple[float, ...] = LeaderTimings().restart_backoff_s
     _failures: dict[str, _FailureSeries] = msgspec.field(default_factory=dict)
     _reported: asyncio.Event = msgspec.field(default_factory=asyncio.Event)
-    _recover_at: float = -math.inf
 
     def on_alloc_report(self) -> None:
         """Wake the loop, because a container's condition has changed."""
@@ -219,8 +208,6 @@ class LocalRestartController(msgspec.Struct):
                     pass
                 elif self.position.is_reached:
                     self._reconcile(can_restart=now() >= restart_from)
-                elif await self._recover_state():
-                    continue  # at once: the edge must not see this state without local statuses
             except Exception as error:
                 log.exception("local_restarts_failed")
                 report_failure("", "", error)
@@ -252,29 +239,13 @@ class LocalRestartController(msgspec.Struct):
         if contact_s >= STARTUP_WAIT_S:
             self.supervisor.forget_missing_containers()
             if self.has_raft_leader():
+                # After a forced recovery, the log may never reach the last known state.
+                if self.ledger.is_state_recovered:
+                    self.ledger.use_recovered_state(None)
                 self.view.stop_waiting_for_log()
         if self.view.statuses:
             statuses = self._observe_statuses()
             self.view.set_statuses({k: v for k, v in statuses.items() if k in self.view.statuses})
-
-    async def _recover_state(self) -> bool:
-        """Rebuild the last applied state from the log's files, and return True on success."""
-        now = self.ledger.clock.monotonic()
-        index = self.position.index
-        time_ms = self.position.time_ms
-        if not index or now < self._recover_at:
-            return False
-        self._recover_at = now + RECOVERY_RETRY_DELAY_S
-        try:
-            state = await self.run_blocking(
-                lambda: replay_log_files(self.read_log_file, index, time_ms)
-            )
-        except (MillError, OSError) as error:
-            log.warning("last_state_not_recovered", reason=str(error))
-            return False
-        log.info("last_state_recovered", index=state.index)
-        self.ledger.use_recovered_state(state)
-        return True
 
     def _list_local_allocs(self) -> list[tuple[Allocation, AllocReport | None]]:
         reports = {report.alloc: report for report in self.supervisor.list_alloc_reports()}
@@ -306,6 +277,8 @@ class LocalRestartController(msgspec.Struct):
             for alloc, report in allocs
         }
         self.view.set_statuses(self._observe_statuses())
+        if self.ledger.is_state_recovered:
+            self.view.stop_waiting_for_log()
         for alloc, report in allocs:
             with contain("allocation", alloc.id):
                 series = self._failures[alloc.id]

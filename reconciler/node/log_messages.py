@@ -88,7 +88,7 @@ LOG_MESSAGES = {
     ),
     "last_state_not_recovered": (
         "cannot rebuild the last known state, which the node needs to restart containers without a "
-        "leader; retrying"
+        "leader"
     ),
     "leading_failed": "the leader's control loops crashed; restarting them",
     "lease_not_kept": "cannot save when the lease of this node's singletons expires",

@@ -402,6 +402,7 @@ class NodeServer:
             # Commands on this machine then wait for the start, instead of being refused.
             listener = socket.create_server((LOOPBACK, local.api_port), backlog=1024)
             self._loopback_api_listeners.append(listener)
+        self.applied_position.recover_state(partial(read_log_file, self.data / "log"))
         self.replica.add_log_closed_callback(self._on_log_closed)
         older_disk = OlderDiskDetector(
             self.config.name, self.ledger, self.replica, self.data / "allocs"
@@ -1035,7 +1036,6 @@ class NodeServer:
             supervisor,
             self.agent,
             lambda: self.replica.leader is not None and not self.replica.disk_failure_reason,
-            partial(read_log_file, self.data / "log"),
             lambda: not self.network_policy.error,
         )
         await self.local_restarts.run()

@@ -121,6 +121,17 @@ def test_crashes_back_off_and_are_recorded_when_the_leader_returns() -> None:
     play(story)
 
 
+def test_rebooted_node_never_routes_to_the_container_that_it_lost() -> None:
+    def story(scene: DeployedService) -> None:
+        scene.lose_quorum()
+        reboot(scene.recorder.world, scene.node)
+        scene.recorder.until(lambda: scene.is_routed or scene.container is not None)
+        assert scene.node.edge.hosts
+        assert not scene.is_routed
+
+    play(story)
+
+
 def test_reboot_starts_the_service_and_leader_waits_until_it_is_healthy() -> None:
     def story(scene: DeployedService) -> None:
         scene.lose_quorum()
