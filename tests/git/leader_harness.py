@@ -84,7 +84,7 @@ class LeaderHarness:
         async with asyncio.timeout(WAIT_TIMEOUT_S):
             while seen < count:
                 await asyncio.sleep(0.01)
-                if (next_poll_ms := self.sources.next_poll_time_ms("app")) != last:
+                if (next_poll_ms := self.sources.next_poll_time_ms("app")) not in (last, None):
                     seen, last = seen + 1, next_poll_ms
 
     async def assert_no_writes(self, polls: int) -> None:

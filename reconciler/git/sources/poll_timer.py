@@ -42,16 +42,25 @@ class PollSchedule:
 
 
 class PollTimer:
-    """Waits for a source's next poll. Setting `wake` ends the wait.
-
-    `next_poll_ms` is the wall time at which the wait times out, or 0 before the first wait.
-    """
+    """Waits for a source's next poll. Setting `wake` ends the wait."""
 
     def __init__(self) -> None:
         self.wake = asyncio.Event()
-        self.next_poll_ms = 0
+        self._timeout_ms = 0
         self._is_requested = False
         self._last_requested_at = float("-inf")
+
+    @property
+    def next_poll_ms(self) -> int:
+        """The wall time of the next regular poll. It is 0 until the first poll has ended, and from
+        a request or a wake-up until the end of its poll, because the last result may be outdated.
+        """
+        return 0 if self._is_requested or self.wake.is_set() else self._timeout_ms
+
+    def begin_poll(self) -> None:
+        """Let the poll that now begins serve the wake-ups so far."""
+        self._timeout_ms = self.next_poll_ms
+        self.wake.clear()
 
     def request_poll(self) -> None:
         """End the wait soon. Requests are coalesced, and MIN_REQUESTED_POLL_INTERVAL_S apart."""
@@ -66,7 +75,7 @@ class PollTimer:
 
     async def wait(self, wait_s: float, now_ms: int) -> None:
         """Wait for `wait_s`, or until `wake` is set."""
-        self.next_poll_ms = now_ms + round(wait_s * 1000)
+        self._timeout_ms = now_ms + round(wait_s * 1000)
         try:
             await asyncio.wait_for(self.wake.wait(), wait_s)
         except TimeoutError:

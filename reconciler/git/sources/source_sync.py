@@ -428,7 +428,7 @@ class SourceSync:
         try:
             while True:
                 await self.wait_for_next_poll()
-                self.timer.wake.clear()
+                self.timer.begin_poll()
                 source = self.recorder.source
                 if (deploy := find_deploy(self._ledger.state)) is None:
                     return
@@ -541,7 +541,7 @@ class SourceSync:
 
     async def poll_and_record_errors(self) -> None:
         """Run `poll` if this node leads and the source exists. An error fails only this poll."""
-        self.timer.wake.clear()
+        self.timer.begin_poll()
         if self._name not in self._ledger.state.sources or not self._ledger.is_leader:
             return
         try:
