@@ -292,8 +292,9 @@ async def test_retry_after_delays_even_a_build_retry_until_the_forge_responds():
 
     async def poll_and_get_delay_s():
         await source.sync.poll()
-        source.sync.timer.wake.set()
-        await source.sync.wait_for_next_poll()
+        waiting = asyncio.create_task(source.sync.wait_for_next_poll())
+        await asyncio.sleep(0)  # lets the wait begin
+        waiting.cancel()
         return source.sync.timer.next_poll_ms / 1000 - source.ledger.clock.now_s
 
     assert await poll_and_get_delay_s() >= 1_000
