@@ -69,11 +69,13 @@ class SimTraffic:
             return
         state = self._world.cluster_invariants.newest
         # An heir is rolled back together with the deploy whose watch it has taken over.
-        change = state.deploys[deploy.inherited.get("web", deploy.id)].find_service_change("web")
-        allocations = state.allocations.values()
+        watched = state.deploys[deploy.inherited.get("web", deploy.id)]
+        change = watched.find_service_change("web")
+        # A later deploy that keeps the containers gives them its own revision.
         if change is None or not any(
-            alloc.id in self._failed_allocs and alloc.revision == change.to_revision
-            for alloc in allocations
+            alloc.id in self._failed_allocs
+            and (alloc.revision == change.to_revision or alloc.deploy == watched.id)
+            for alloc in state.allocations.values()
         ):
             self._world.fail(f"{deploy.id} returned no errors: {deploy.failure.reason}")
 
