@@ -55,7 +55,9 @@ class AppliedPosition:
         return 0 < self.index <= self._ledger.state.index
 
     def recover_state(self, read_file: ReadLogFile) -> None:
-        """Give the ledger the state at this position. Call this before Raft opens the log."""
+        """Rebuild the cluster state that this node had when it stopped, from the Raft log's files,
+        and make it the current state. Call this before Raft opens those files.
+        """
         if not self.index:
             return
         try:

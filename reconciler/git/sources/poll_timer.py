@@ -52,13 +52,16 @@ class PollTimer:
 
     @property
     def next_poll_ms(self) -> int:
-        """The wall time of the next regular poll. It is 0 until the first poll has ended, and from
-        a request or a wake-up until the end of its poll, because the last result may be outdated.
+        """The wall time of the next regular poll, or 0 if the source's status may be outdated.
+
+        That is the case until the first poll has ended, and while an extra poll is due or running.
         """
         return 0 if self._is_requested or self.wake.is_set() else self._timeout_ms
 
     def begin_poll(self) -> None:
-        """Let the poll that now begins serve the wake-ups so far."""
+        """Clear `wake`, because a poll begins. If it was set, `next_poll_ms` stays 0 until that
+        poll has ended.
+        """
         self._timeout_ms = self.next_poll_ms
         self.wake.clear()
 
